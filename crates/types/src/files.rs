@@ -4,7 +4,7 @@ use crate::limits::{DAY, MINUTE};
 
 /// The most input files of one capability, and the most output files. The node's record lists them all.
 pub const PER_CAPABILITY: usize = 16;
-/// How long a finished job keeps its files, in milliseconds.
+/// How long a finished job or run keeps its files, in milliseconds. They count against the share of its owner.
 pub const KEPT_FOR: u64 = 7 * DAY;
 /// The rule of [`is_name`], for messages.
 pub const NAME_RULE: &str =

@@ -4,7 +4,7 @@ use palyra_state::access::Role;
 use palyra_state::blobs::{self, Holder, Sweep};
 use palyra_state::dispatch::{self, Dispatch, Outcome, Submit};
 use palyra_state::files::{self, File, KEPT_FOR};
-use palyra_state::limits::DAY;
+use palyra_state::limits::{DAY, FEATURE_LEVEL};
 use palyra_state::rollouts::{self, Pace, Report};
 use palyra_state::{Actor, Command, Id, approvals, tables};
 
@@ -125,6 +125,52 @@ fn node_uploads_only_the_declared_outputs_of_its_own_open_job() {
     );
     pass(&mut world, DAY);
     assert!(!has(&world, "cat") && !has(&world, "small"));
+}
+
+fn finish_with_output(world: &mut World, job: &Dispatch, content: &str) {
+    let node = world.node("n0");
+    world.accept(node.clone(), upload(job.id, content, 5));
+    let result = report(job, Outcome::Succeeded, &[file("thumb", content, 5)]);
+    world.accept(node, result.complete);
+}
+
+#[test]
+fn files_keep_their_lifetimes_through_a_jump_of_log_time_and_its_reset() {
+    let mut world = fleet().world;
+    world.raise_level(FEATURE_LEVEL);
+    let longer = blobs::SetQuota {
+        upload_ttl_ms: 5 * DAY,
+        ..Default::default()
+    };
+    world.accept(operator("root"), longer);
+    world.accept(operator("root"), put("root", "cat", 10));
+    let began = world.at;
+    let earlier = open_job(&mut world);
+    finish_with_output(&mut world, &earlier, "earlier");
+    crate::time_jumps::jump(&mut world, 2 * DAY);
+    world.accept(operator("root"), put("root", "dog", 10));
+    let later = open_job(&mut world);
+    finish_with_output(&mut world, &later, "later");
+    crate::time_jumps::reset(&mut world, 2 * DAY);
+
+    let uploads = Holder::Upload("root".to_owned());
+    for (holder, content, lifetime) in [
+        (uploads.clone(), "cat", 5 * DAY),
+        (uploads, "dog", 5 * DAY),
+        (Holder::Job(earlier.id), "earlier", KEPT_FOR),
+        (Holder::Job(later.id), "later", KEPT_FOR),
+    ] {
+        let reference = blobs::reference(&world.state, &holder, digest(content)).unwrap();
+        assert_eq!(reference.expires_at, began + lifetime, "{content}");
+    }
+    for job in [earlier, later] {
+        let listed = files::of_job(&world.state, job.id).unwrap();
+        assert_eq!(listed.expires_at, began + KEPT_FOR);
+    }
+    pass(&mut world, KEPT_FOR - 1);
+    assert!(has(&world, "earlier") && has(&world, "later"));
+    pass(&mut world, 1);
+    assert!(!has(&world, "earlier") && !has(&world, "later"));
 }
 
 #[test]

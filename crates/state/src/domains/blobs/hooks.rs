@@ -34,14 +34,7 @@ pub(crate) const EXTRA: Extra = Extra {
             store::sweep(txn);
         }
     },
-    on_time_reset: |txn, fix| {
-        txn.change_all(&crate::tables::BLOBS, |it| fix.fields([&mut it.stored_at]));
-        txn.change_all(&crate::tables::BLOB_REFERENCES, |it| {
-            it.created_at = fix.time(it.created_at);
-            it.expires_at = fix.expiry(it.expires_at);
-        });
-        txn.change_keys(&crate::tables::BLOBS_DUE, 0, &|time| fix.expiry(time));
-    },
+    on_time_reset: store::on_time_reset,
     on_rollout_end: |_, _| {},
     on_operator_removed: |txn, name| store::release(txn, &Holder::Upload(name.to_owned())),
 };

@@ -2,7 +2,10 @@
 
 use std::ops::ControlFlow;
 
+use palyra_types::files::KEPT_FOR;
+
 use super::{BATCH, Blob, Charge, Holder, Reference, Released, blob, held_by, reference, totals};
+use crate::clock::Correction;
 use crate::ids::Digest;
 use crate::shares;
 use crate::tables::{BLOB_CHARGES, BLOB_REFERENCES, BLOB_TOTALS, BLOBS, BLOBS_DUE, BLOBS_HELD};
@@ -167,6 +170,27 @@ pub(super) fn sweep(txn: &mut Txn<'_>) -> usize {
         remove(txn, it);
     }
     found.len()
+}
+
+/// Corrects the times of blobs and references. Each reference keeps its lifetime, so no file is deleted early.
+pub(super) fn on_time_reset(txn: &mut Txn<'_>, fix: Correction) {
+    txn.change_all(&BLOBS, |it| fix.fields([&mut it.stored_at]));
+    for before in BLOB_REFERENCES.list(txn, (), usize::MAX) {
+        let kept_since = match before.holder {
+            Holder::Upload(_) => before.created_at,
+            _ => before.expires_at.saturating_sub(KEPT_FOR),
+        };
+        let after = Reference {
+            created_at: fix.time(before.created_at),
+            expires_at: fix.period_end(kept_since, before.expires_at),
+            ..before.clone()
+        };
+        if after != before {
+            let due = |at: u64| (at != 0).then_some((at, after.digest, &after.holder));
+            txn.reindex(&BLOBS_DUE, due(before.expires_at), due(after.expires_at));
+            txn.put(&BLOB_REFERENCES, (after.digest, &after.holder), &after);
+        }
+    }
 }
 
 /// A part of a key that is already encoded.

@@ -55,6 +55,11 @@ impl Correction {
         time.saturating_sub(self.by_ms).max(1)
     }
 
+    /// Corrects the end of a period that began at `start`, so that the period keeps its length. An end of 0 stays.
+    pub(crate) fn period_end(self, start: u64, end: u64) -> u64 {
+        end.saturating_sub(start - self.time(start))
+    }
+
     /// The correction for the expiry of credentials. Log time stands still while a cluster that is ahead is off, so
     /// this assumes the earliest moment at which the jump can have happened.
     pub(crate) fn strict(self) -> Correction {

@@ -4,6 +4,7 @@
 //! machines identify the secret's version by it. A test finds the times that this module forgets.
 
 use super::Correction;
+use crate::files::KEPT_FOR;
 use crate::identity::{self, CertificateKind, CertificateStatus};
 use crate::txn::Txn;
 use crate::{approvals, ca, dispatch, journal, limits, tables as t};
@@ -220,7 +221,9 @@ fn jobs(txn: &mut Txn<'_>, fix: Correction) {
     });
     txn.change_all(&t::DISPATCH_TOTALS, |it| fix.fields([&mut it.finished_oldest]));
     // The references to the files' blobs have the same expiry.
-    txn.change_all(&t::JOB_FILES, |it| it.expires_at = fix.expiry(it.expires_at));
+    txn.change_all(&t::JOB_FILES, |it| {
+        it.expires_at = fix.period_end(it.expires_at.saturating_sub(KEPT_FOR), it.expires_at);
+    });
 }
 
 fn rollouts(txn: &mut Txn<'_>, fix: Correction) {

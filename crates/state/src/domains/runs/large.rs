@@ -9,6 +9,8 @@
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
+use palyra_types::files::KEPT_FOR;
+
 use super::{Manifest, Run, run};
 use crate::blobs::{self, Holder};
 use crate::ids::{Digest, Id};
@@ -19,8 +21,6 @@ use crate::{check, limits};
 
 /// The most blobs of one run: its inputs, and the outputs of one attempt.
 const HELD_MAX: usize = 2 * limits::MANIFEST;
-/// How long a finished run keeps its blobs, in milliseconds. They count against the share of its owner.
-const KEPT_FOR: u64 = 7 * limits::DAY;
 
 impl Manifest {
     /// Whether the stored files exceed the limits of the log.

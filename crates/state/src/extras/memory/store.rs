@@ -180,8 +180,8 @@ pub(super) fn on_time_reset(txn: &mut Txn<'_>, fix: crate::clock::Correction) {
     for before in MEMORY_ITEMS.list(txn, (), usize::MAX) {
         let mut item = before.clone();
         item.created_at = fix.time(item.created_at);
-        if item.expires_at != 0 && item.created_at != before.created_at {
-            item.expires_at -= before.created_at - item.created_at;
+        item.expires_at = fix.period_end(before.created_at, before.expires_at);
+        if item.expires_at != before.expires_at {
             txn.delete(&MEMORY_DUE, (before.expires_at, item.id));
             txn.mark(&MEMORY_DUE, (item.expires_at, item.id));
         }
