@@ -172,7 +172,7 @@ pub(super) fn sweep(txn: &mut Txn<'_>) -> usize {
     found.len()
 }
 
-/// Corrects the times of blobs and references. Each reference keeps its lifetime, so no file is deleted early.
+/// Corrects the times of blobs and references. An expiry moves only as far as the start of its period does.
 pub(super) fn on_time_reset(txn: &mut Txn<'_>, fix: Correction) {
     txn.change_all(&BLOBS, |it| fix.fields([&mut it.stored_at]));
     for before in BLOB_REFERENCES.list(txn, (), usize::MAX) {
