@@ -116,6 +116,27 @@ fn reset_without_a_visible_jump_revives_nothing() {
 }
 
 #[test]
+fn jump_of_some_hours_is_found_without_samples_if_it_fits_the_error() {
+    for (gap, days_later, lost) in [
+        (12 * HOUR + MINUTE, 0, 0),
+        (12 * HOUR + MINUTE, 3, 0),
+        (9 * HOUR, 3, 12 * HOUR),
+        (15 * HOUR, 3, 12 * HOUR),
+    ] {
+        let mut world = current();
+        create_token(&mut world, "month", 30 * DAY);
+        restart(&mut world, gap, journal::Trim {});
+        for half_day in 0..2 * days_later {
+            create_token(&mut world, &format!("t{half_day}"), DAY);
+            world.advance(12 * HOUR);
+        }
+        reset(&mut world, 12 * HOUR);
+        let token = access::token(&world.state, token_key("month")).unwrap();
+        assert_eq!(token.expires_at, T0 + 30 * DAY - lost, "{gap}, {days_later}");
+    }
+}
+
+#[test]
 fn token_that_expired_in_a_real_outage_stays_expired() {
     let mut world = current();
     create_token(&mut world, "day", DAY);

@@ -9,6 +9,9 @@ use super::{Correction, SKEW, corrections};
 use crate::read::Read;
 use crate::{limits, tables};
 
+/// How long a cluster may really have been off during a jump that [`noted_jump`] accepts.
+const RESTART: u64 = limits::HOUR;
+
 /// The field of a journal row that this module reads.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct RowTime {
@@ -47,13 +50,25 @@ pub fn plan_reset(r: &dyn Read, log_ms: u64, true_ms: u64) -> Correction {
     let jump = last.filter(|&(from, to)| from <= true_ms + SKEW && fits(from, to));
     // Log time may have been ahead before, or have jumped twice. Without a jump, all records would age by `by_ms`.
     let partial = gaps.find(|&(from, to)| (limits::DAY..by_ms).contains(&(to - from)) && to > true_ms + SKEW);
-    let (last_right, first_wrong) = jump.or(partial).unwrap_or_default();
+    let noted = noted_jump(r, by_ms, &times);
+    let (last_right, first_wrong) = jump.or(noted).or(partial).unwrap_or_default();
     Correction {
         by_ms,
         last_right,
         first_wrong,
         index: 0,
     }
+}
+
+/// The last jump that apply has noted, if it is about as long as the error. This finds a jump of some hours where no
+/// samples surround it: in a new cluster, or over a day later.
+fn noted_jump(r: &dyn Read, by_ms: u64, times: &[u64]) -> Option<(u64, u64)> {
+    let meta = crate::meta::meta(r);
+    let (from, to) = (meta.jumped_from, meta.jumped_to);
+    // The note adds up the jumps of one hold. It describes a single jump only if nothing happened in between.
+    let is_single = from < to && !times.iter().any(|time| (from + 1..to).contains(time));
+    let lengths = by_ms.saturating_sub(SKEW)..=by_ms + RESTART;
+    (is_single && lengths.contains(&(to - from))).then_some((from, to))
 }
 
 /// Times at which the cluster was running, in no order.
