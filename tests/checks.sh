@@ -30,10 +30,8 @@ check default readme            suite readme
 check default compat            suite compat
 check default demo              demo
 
-check ci      sim-checkers      simulator_checkers
 check ci      models-basics     suite models basics
 check ci      egress            suite egress
-check ci      setup             suite setup
 check ci      wasm-runner       cargo test --manifest-path wasm/Cargo.toml --locked
 check ci      wasm              wasm_suite
 check ci      real-partition    real journal 40 --nemesis kill,pause,partition:leader
@@ -51,6 +49,7 @@ check full    upgrade-from-0.3  rolling_upgrade f36e38c
 check full    real-mix          real mix 60 --nemesis kill,pause,partition:leader --rate 300
 check full    real-rollouts     real rollout 40 --nemesis kill,pause,partition:leader
 check full    harness-tests     harness_tests
+check full    sim-checkers      simulator_checkers
 check full    sim-mix           simulation 1..500
 check full    sim-tasks         simulation 1..40 --workload task
 check full    sim-rollouts      simulation 1..100 --workload rollout
@@ -68,7 +67,7 @@ check full    doc-tests         doc_tests
 check full    discord           with palyra-discord suite discord
 check full    notify            with jepsen-sim suite notify
 check full    egress-clients    suite egress clients
-check full    wasm-python       wasm_suite python
+check full    wasm-python       wasm_python
 check full    package           package
 
 check long    static-agents     static_agents
@@ -166,8 +165,21 @@ lint_wasm() {
 # Clippy has a directory of its own, because cargo's lock on the shared one would hold up the other checks' builds.
 lint_rust() {
     local clippy=(cargo clippy --workspace --locked --target-dir "$CARGO_TARGET_DIR/clippy")
+    copy_dependencies "$CARGO_TARGET_DIR/debug" "$CARGO_TARGET_DIR/clippy/debug"
     "${clippy[@]}" --all-targets -- -D warnings &&
         "${clippy[@]}" --bin palyra-agent --features palyra-agent/jobs-only -- -D warnings
+}
+
+# Starts a new build directory with the dependencies of an existing one, so that build scripts, procedural macros and C
+# libraries are compiled once. An incomplete copy is not used.
+copy_dependencies() { # copy_dependencies FROM TO
+    local copy=$2.partial
+    [[ -d $1/deps && ! -e $2 ]] || return 0
+    rm -rf "$copy" && mkdir -p "$copy" || return
+    # Cargo compares modification times, whose fractions of a second only the POSIX format keeps.
+    (cd "$1" && tar -cf - --format=posix --exclude='*palyra*' --exclude='*jepsen*' .fingerprint build deps/lib*) |
+        tar -xf - -C "$copy" && mv -T "$copy" "$2"
+    rm -rf "$copy"
 }
 
 # Rust tests
@@ -305,13 +317,14 @@ package() { build --bin palyra-discord; wasm_runner && ./cluster/package && ./pa
 static_agents() { ./packaging/build-agent && suite agent; }
 budgets() { need_counting && with instruction-budgets "$PALYRA_BIN/instruction-budgets" "${budget_options[@]}"; }
 
-# Every profile uses the development build of palyra-wasm, so that wasmtime is compiled once.
-wasm_runner() {
+# Every profile uses a development build of palyra-wasm, because a release build of wasmtime takes much longer.
+wasm_runner() { # wasm_runner [--quick]
     local program
-    program=$(wasm/build) && mkdir -p "$PALYRA_BIN" || return
+    program=$(wasm/build "$@") && mkdir -p "$PALYRA_BIN" || return
     [ "$program" -ef "$PALYRA_BIN/palyra-wasm" ] || install "$program" "$PALYRA_BIN/"
 }
-wasm_suite() { wasm_runner && suite wasm "$@"; }
+wasm_suite() { wasm_runner --quick && suite wasm; }
+wasm_python() { wasm_runner && suite wasm python; }
 
 # The fault harness
 
