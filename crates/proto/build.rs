@@ -108,6 +108,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("packages.rs"), String::from_iter(packages))?;
     let table = std::fs::read_to_string("calls.txt")?;
     std::fs::write(out.join("calls.rs"), calls::generate(&table, &pool)?)?;
+
+    compiler.include_source_info(false);
+    std::fs::write(out.join("schema.bin"), compiler.encode_file_descriptor_set())?;
     Ok(())
 }
 

@@ -24,7 +24,7 @@ const EXACT: u64 = (1 << 53) - 1;
 /// Fails if `M` is not a top-level message of `palyra-proto`.
 pub fn reflect<M: prost::Message>(message: &M) -> Result<(DynamicMessage, &'static BytesFormats), String> {
     static SCHEMA: LazyLock<(DescriptorPool, BytesFormats)> = LazyLock::new(|| {
-        let pool = DescriptorPool::decode(palyra_proto::DESCRIPTORS).unwrap_or_default();
+        let pool = DescriptorPool::decode(palyra_proto::SCHEMA).unwrap_or_default();
         let forms = BytesFormats::of(&pool);
         (pool, forms)
     });

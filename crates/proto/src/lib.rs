@@ -24,6 +24,9 @@ include!(concat!(env!("OUT_DIR"), "/packages.rs"));
 /// The descriptors of all packages, with comments and options: an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// [`DESCRIPTORS`] without comments and source locations, which take most of the time to decode.
+pub const SCHEMA: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/schema.bin"));
+
 /// Converts between a wire message and a record that has the same fields and tags. Returns the default message if the
 /// two do not match.
 pub fn transcode<T: prost::Message + Default>(from: &impl prost::Message) -> T {

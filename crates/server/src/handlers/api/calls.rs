@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn every_operator_call_has_its_own_http_route() {
-        let pool = DescriptorPool::decode(palyra_proto::DESCRIPTORS).unwrap();
+        let pool = DescriptorPool::decode(palyra_proto::SCHEMA).unwrap();
         let calls = all(&pool).unwrap();
         let found: BTreeSet<&str> = calls.iter().map(|call| call.descriptor.full_name()).collect();
         for service in pool.services() {

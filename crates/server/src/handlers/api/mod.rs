@@ -73,7 +73,7 @@ fn router(
     path_prefix: &str,
     provider: Option<oidc::Provider>,
 ) -> anyhow::Result<Router> {
-    let pool = DescriptorPool::decode(palyra_proto::DESCRIPTORS)?;
+    let pool = DescriptorPool::decode(palyra_proto::SCHEMA)?;
     let calls = calls::all(&pool)?;
     let forms = BytesFormats::of(&pool);
     // The document is built at its first request, because that would take a third of the time of each start.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
+use prost_reflect::{DescriptorPool, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value as Json, json};
 
 use super::calls::{BodyKind, Call};
@@ -36,14 +36,14 @@ const REFUSALS: &[(&str, &str)] = &[
 
 /// Builds the OpenAPI document for all calls.
 pub(super) fn document(calls: &[Call], forms: &BytesFormats) -> Json {
-    let mut texts = Texts::default();
+    let texts = Texts::load();
     let with_body = calls.iter().filter(|call| matches!(call.body, BodyKind::Object));
     let asked = reachable(with_body.map(|call| call.input.clone()));
     let answered = reachable(calls.iter().map(|call| call.output.clone()));
     let mut schemas = Map::new();
     for (name, message) in answered.iter().chain(&asked) {
         let always = !asked.contains_key(name);
-        let mut schema = schema_of(message, forms, &mut texts, always);
+        let mut schema = schema_of(message, forms, &texts, always);
         // A request with an unknown field is refused, but a later release may add fields to a response.
         if !answered.contains_key(name) {
             schema["additionalProperties"] = false.into();
@@ -74,7 +74,7 @@ pub(super) fn document(calls: &[Call], forms: &BytesFormats) -> Json {
             body.retain(|name, _| name != "request_id" && call.in_path().all(|part| part != name));
         }
         let path = paths.entry(call.path.clone()).or_insert_with(|| json!({}));
-        path[call.method.as_str().to_ascii_lowercase()] = operation(call, forms, &mut texts);
+        path[call.method.as_str().to_ascii_lowercase()] = operation(call, forms, &texts);
     }
     json!({
         "openapi": "3.1.0",
@@ -172,7 +172,7 @@ pub(super) fn short(message: &MessageDescriptor) -> String {
     name.replacen(".v1.", ".", 1)
 }
 
-fn schema_of(message: &MessageDescriptor, forms: &BytesFormats, texts: &mut Texts, always: bool) -> Json {
+fn schema_of(message: &MessageDescriptor, forms: &BytesFormats, texts: &Texts, always: bool) -> Json {
     let mut properties = Map::new();
     let mut required = Vec::new();
     for field in message.fields() {
@@ -244,7 +244,7 @@ fn single(field: &FieldDescriptor, forms: &BytesFormats) -> Json {
     }
 }
 
-fn operation(call: &Call, forms: &BytesFormats, texts: &mut Texts) -> Json {
+fn operation(call: &Call, forms: &BytesFormats, texts: &Texts) -> Json {
     let service = call.descriptor.parent_service().name();
     let group = service.strip_suffix("Service").unwrap_or(service);
     let mut operation = json!({
@@ -287,7 +287,7 @@ fn content(call: &Call) -> Json {
     }
 }
 
-fn parameters(call: &Call, forms: &BytesFormats, texts: &mut Texts) -> Vec<Json> {
+fn parameters(call: &Call, forms: &BytesFormats, texts: &Texts) -> Vec<Json> {
     let file = call.input.parent_file();
     let in_path: BTreeSet<&str> = call.in_path().collect();
     let mut parameters = Vec::new();
@@ -345,13 +345,7 @@ fn shorten(parameters: &mut [Json], input: &MessageDescriptor) {
 }
 
 /// Appends the query parameters for a field. A nested message is flattened into dotted names.
-fn in_query(
-    field: &FieldDescriptor,
-    name: &str,
-    forms: &BytesFormats,
-    texts: &mut Texts,
-    to: &mut Vec<Json>,
-) {
+fn in_query(field: &FieldDescriptor, name: &str, forms: &BytesFormats, texts: &Texts, to: &mut Vec<Json>) {
     let schema = match field.kind() {
         Kind::Message(_) if field.is_map() => {
             json!({ "type": "array", "items": { "type": "string", "pattern": "^[^=]+=" } })
@@ -393,27 +387,36 @@ fn problem() -> Json {
     })
 }
 
-/// A cache of `.proto` comments, keyed by file name and source location path.
-#[derive(Default)]
+/// The `.proto` comments, keyed by file name and source location path. The descriptors of a [`Call`] have none.
 struct Texts(BTreeMap<String, BTreeMap<Vec<i32>, String>>);
 
 impl Texts {
-    fn of(&mut self, file: &FileDescriptor, path: &[i32]) -> String {
-        let known = self.0.entry(file.name().to_owned()).or_insert_with(|| {
-            let info = file.file_descriptor_proto().source_code_info.as_ref();
-            let places = info.into_iter().flat_map(|info| &info.location);
-            places
-                .filter_map(|place| {
-                    let text = [place.leading_comments(), place.trailing_comments()].concat();
-                    let lines: Vec<&str> = text
-                        .lines()
-                        .map(str::trim)
-                        .filter(|line| !line.is_empty())
-                        .collect();
-                    (!lines.is_empty()).then(|| (place.path.clone(), lines.join(" ")))
-                })
-                .collect()
-        });
-        known.get(path).cloned().unwrap_or_default()
+    fn load() -> Texts {
+        let pool = DescriptorPool::decode(palyra_proto::DESCRIPTORS).expect("the build encoded them");
+        let files = pool.files().map(|file| (file.name().to_owned(), comments(&file)));
+        Texts(files.collect())
     }
+
+    /// The comment of an element, or an empty string if it has none.
+    fn of(&self, file: &FileDescriptor, path: &[i32]) -> String {
+        let comment = self.0.get(file.name()).and_then(|known| known.get(path));
+        comment.cloned().unwrap_or_default()
+    }
+}
+
+/// The comments of a file, each on one line, keyed by source location path.
+fn comments(file: &FileDescriptor) -> BTreeMap<Vec<i32>, String> {
+    let info = file.file_descriptor_proto().source_code_info.as_ref();
+    let places = info.into_iter().flat_map(|info| &info.location);
+    places
+        .filter_map(|place| {
+            let text = [place.leading_comments(), place.trailing_comments()].concat();
+            let lines: Vec<&str> = text
+                .lines()
+                .map(str::trim)
+                .filter(|line| !line.is_empty())
+                .collect();
+            (!lines.is_empty()).then(|| (place.path.clone(), lines.join(" ")))
+        })
+        .collect()
 }

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 use axum::body::Body;
 use http::Request as HttpRequest;
-use palyra_proto::DESCRIPTORS;
+use palyra_proto::SCHEMA;
 use palyra_state::cluster::{Addresses, UpdateReplicaAddresses};
 use palyra_state::{Actor, Envelope, Id, limits};
 use serde_json::{Value as Json, json};
@@ -140,7 +140,7 @@ fn path_of(call: &Call) -> String {
 
 #[test]
 fn embedded_json_payload_is_preserved_with_exact_numbers_and_key_order() {
-    let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
+    let pool = DescriptorPool::decode(SCHEMA).unwrap();
     let forms = &BytesFormats::of(&pool);
     let kind = pool
         .get_message_by_name("palyra.dispatch.v1.InvokeRequest")
@@ -163,7 +163,7 @@ fn embedded_json_payload_is_preserved_with_exact_numbers_and_key_order() {
 
 #[test]
 fn generated_openapi_document_matches_the_committed_file() {
-    let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
+    let pool = DescriptorPool::decode(SCHEMA).unwrap();
     let found = openapi::document(&calls::all(&pool).unwrap(), &BytesFormats::of(&pool));
     let found = serde_json::to_string_pretty(&found).unwrap() + "\n";
     let path = std::path::Path::new(".").join("../../docs/openapi.json");
@@ -258,7 +258,7 @@ async fn http_errors_use_the_problem_details_format_with_an_error_code() {
 async fn malformed_request_bodies_never_cause_an_internal_error() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
-    let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
+    let pool = DescriptorPool::decode(SCHEMA).unwrap();
     for call in calls::all(&pool).unwrap() {
         // Streaming calls are tested separately.
         if call.streams {

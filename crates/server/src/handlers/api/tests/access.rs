@@ -48,7 +48,7 @@ async fn every_route_enforces_its_required_role() {
         callers.push((Some(role), "cookie", served.cookie(&token).await));
         callers.push((Some(role), "authorization", format!("Bearer {token}")));
     }
-    for call in calls::all(&DescriptorPool::decode(DESCRIPTORS).unwrap()).unwrap() {
+    for call in calls::all(&DescriptorPool::decode(SCHEMA).unwrap()).unwrap() {
         let (_, needed) = palyra_control::calls::ALL
             .iter()
             .find(|(path, _)| call.rpc == *path)
