@@ -10,11 +10,11 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
 use palyra_types::limits::{MANIFEST, PATH_MAX};
-use sha2::{Digest, Sha256};
 
 /// The maximum number of files and directories that are measured. A tool that creates more is stopped.
 pub(crate) const FILES_MAX: u64 = 100_000;
@@ -128,11 +128,11 @@ pub(crate) fn hash(file: &mut File) -> io::Result<([u8; 32], u64)> {
 
 /// Copies `from` to `to`, and returns the SHA-256 and size of the data.
 pub(crate) fn copy_hashed(from: &mut impl Read, to: &mut impl Write) -> io::Result<([u8; 32], u64)> {
-    let mut hasher = Sha256::new();
+    let mut hasher = Context::new(&SHA256);
     let (mut piece, mut size) = (vec![0u8; 64 * 1024], 0u64);
     loop {
         let count = match from.read(&mut piece) {
-            Ok(0) => return Ok((hasher.finalize().into(), size)),
+            Ok(0) => break,
             Ok(count) => count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
@@ -141,6 +141,9 @@ pub(crate) fn copy_hashed(from: &mut impl Read, to: &mut impl Write) -> io::Resu
         to.write_all(&piece[..count])?;
         size += count as u64;
     }
+    let mut digest = [0; 32];
+    digest.copy_from_slice(hasher.finish().as_ref());
+    Ok((digest, size))
 }
 
 /// A file that a tool made.
