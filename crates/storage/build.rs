@@ -172,6 +172,10 @@ fn compile(sources: &Path, level: u32) -> Result<PathBuf, Box<dyn error::Error>>
         .warnings(false)
         .cargo_metadata(false);
     build.flag("-w").flag("-include").flag("cstdint");
+    // The compiler allocates much memory for these units, so huge pages save it time. Only glibc reads this.
+    if env::var_os("GLIBC_TUNABLES").is_none() {
+        build.env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1");
+    }
     for directory in [
         "rocksdb/include",
         "rocksdb",
