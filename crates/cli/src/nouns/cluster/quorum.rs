@@ -18,6 +18,11 @@ pub(crate) fn could_not_restart(replica: &ReplicaStatus) -> bool {
     })
 }
 
+/// Whether a replica with these conditions is receiving the entries or the snapshot that it lacks.
+pub(crate) fn is_catching_up(conditions: &[String]) -> bool {
+    conditions.iter().any(|name| name == "CatchingUp")
+}
+
 /// The number of voters that are reachable and in contact with a quorum.
 pub(super) fn present(status: &StatusResponse) -> u32 {
     let counts = |replica: &ReplicaStatus| u32::from(replica.status == "voter" && takes_part(replica));

@@ -9,7 +9,7 @@ use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 use serde::Serialize;
 
 use super::fleet::{FleetView, WorkView};
-use super::quorum::advice;
+use super::quorum::{advice, is_catching_up};
 use crate::nouns::backup::schedule;
 use crate::nouns::journal::retention::RetentionView;
 use crate::shared::failure::Result;
@@ -366,7 +366,7 @@ impl StatusView {
                     "replica {} ({}) cannot be reached, and no majority responds; start it, or see: palyra doctor",
                     replica.id, replica.name
                 ));
-            } else if has_majority && replica.conditions.iter().any(|name| name == "CatchingUp") {
+            } else if has_majority && is_catching_up(&replica.conditions) {
                 warnings.push(format!(
                     "replica {} ({}) is catching up with the leader, and does not count yet: leave it running",
                     replica.id, replica.name

@@ -11,7 +11,7 @@ use palyra_proto::cluster::v1::ReplicaStatus;
 
 use super::Severity::{self, Critical, Info, Skipped, Warning};
 use super::{Facts, Finding};
-use crate::nouns::cluster::quorum::could_not_restart;
+use crate::nouns::cluster::quorum::{could_not_restart, is_catching_up};
 use crate::shared::output::time::{Moment, span};
 use crate::shared::reports::micros;
 
@@ -112,7 +112,11 @@ fn quorum(facts: &Facts, found: &mut Findings) -> Option<String> {
             "bring replicas back; if they are lost: palyra cluster recover --help",
         );
     } else if facts.status.failures_tolerated == 0 {
-        let fix = if present < voters {
+        let is_returning =
+            |replica: &ReplicaStatus| replica.status == "voter" && is_catching_up(&replica.conditions);
+        let fix = if present < voters && facts.status.replicas.iter().any(is_returning) {
+            "wait for the replicas that are catching up"
+        } else if present < voters {
             "bring the missing replicas back"
         } else if facts.reachable().any(could_not_restart) {
             "repair the replicas that could not start again"
@@ -134,6 +138,15 @@ fn replicas(facts: &Facts, found: &mut Findings) -> Option<String> {
     let head = facts.reachable().map(|replica| replica.applied_index).max()?;
     for replica in &facts.status.replicas {
         let name = &replica.name;
+        if facts.has_quorum() && is_catching_up(&replica.conditions) && replica.role != "diverged" {
+            found.add(
+                Warning,
+                name,
+                "is catching up with the leader",
+                "leave it running",
+            );
+            continue;
+        }
         if !replica.reachable {
             let fix = if facts.has_quorum() {
                 format!("start palyrad there; if it is lost: palyra cluster replace {name}")

@@ -203,3 +203,19 @@ fn doctor_skips_a_check_whose_data_is_missing() {
         "skipped network, skipped disk-latency, skipped open-files, skipped certificates, skipped telemetry";
     finds(skipped, |f| f.reports.clear());
 }
+
+#[test]
+fn doctor_advises_to_wait_for_a_replica_that_is_catching_up() {
+    let mut facts = healthy();
+    facts.status.failures_tolerated = 0;
+    facts.status.replicas[1].contact_age_ms = u64::MAX;
+    facts.status.replicas[1].conditions = vec!["CatchingUp".to_owned()];
+    r2(&mut facts).not_ready = "no leader is known".to_owned();
+    let mut warnings = examine(&facts);
+    warnings.retain(|found| found.severity == Severity::Warning);
+    let fixes: Vec<&str> = warnings.iter().map(|found| found.fix.as_str()).collect();
+    assert_eq!(
+        fixes,
+        ["wait for the replicas that are catching up", "leave it running"]
+    );
+}
