@@ -28,8 +28,9 @@ pub enum EngineError {
     },
     /// The data is corrupt. Using it could lose acknowledged writes.
     #[error(
-        "{}: the data is damaged: {cause}; do not repair it by hand: move the directory aside, remove \
-         this replica from the cluster, and let it join again with an empty directory (`palyrad join`)",
+        "{}: the data is damaged: {cause}; do not repair it by hand: move the directory aside. If the \
+         other replicas have a majority, remove this one and let it join again with an empty directory \
+         (`palyrad join`); otherwise see `palyra cluster recover --help`",
         .folder.display()
     )]
     Corrupt {

@@ -333,8 +333,9 @@ pub(crate) fn refuse_lost_database(dir: &Path) -> Result<(), FilesError> {
     };
     let text = format!(
         "{} is missing or empty, but this replica has run before and must not restart without its votes; mount its \
-         disk or put the database back, or remove the replica (`palyra cluster remove-replica NAME`) and join with an \
-         empty directory (`palyrad join`)",
+         disk or put the database back. If it is lost and the other replicas have a majority, remove this one \
+         (`palyra cluster remove-replica NAME`) and join with an empty directory (`palyrad join`); without a \
+         majority, see `palyra cluster recover --help`",
         db.display()
     );
     Err(FilesError::new(code, text))
