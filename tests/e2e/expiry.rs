@@ -1,5 +1,6 @@
 //! Certificates expire while the cluster is off. It must start by itself or with the printed command, with its nodes.
 
+use palyra_state::limits;
 use palyra_tests::lab::wait_for;
 use palyra_tests::shifted::{DAY, ShiftedLab};
 
@@ -72,6 +73,83 @@ fn expired_root_is_announced_and_then_extended_by_the_printed_command() {
     let line = lab.shifted("palyrad run --config new/palyrad.toml");
     lab.serve("restored", line);
     lab.add_shifted_node("n2");
+}
+
+#[test]
+fn root_that_expires_under_a_running_cluster_is_extended() {
+    let mut lab = ShiftedLab::new(1);
+    lab.add_shifted_node("n1");
+    lab.stop_all();
+    // Certificates are backdated by five minutes, so an intermediate CA that is signed now is in its last third.
+    let end = lab.sh(r#"date +%s -d "$(openssl x509 -in r1/tls/root.pem -noout -enddate | cut -d= -f2)""#);
+    let left: i64 = lab
+        .sh(format!("echo $(({} - $(date +%s)))", end.ok()))
+        .ok()
+        .parse()
+        .unwrap();
+    lab.shift(left - 140);
+    lab.start_all();
+    lab.await_ready();
+    lab.recover_admin();
+    lab.shift(DAY);
+    wait_for("the expiry", || {
+        lab.output_of("shifted-r1").contains("palyrad extend-root")
+    });
+    let log = lab.output_of("shifted-r1");
+    assert_eq!(log.matches("rotating this replica's").count(), 1, "{log}");
+    lab.stop_all();
+
+    lab.sh_shifted("palyrad extend-root --data-dir r1").ok();
+    lab.start_all();
+    lab.await_ready();
+    fleet_returns(&lab);
+}
+
+/// Release 0.4.0 reaches the limit by itself when its root is about to expire.
+#[test]
+fn expired_intermediate_ca_is_renewed_at_the_limit() {
+    let mut lab = ShiftedLab::new(1);
+    lab.add_shifted_node("n1");
+    for _ in 1..limits::AUTHORITIES {
+        let before = lab.authorities();
+        lab.ok("ca rotate authority --all");
+        wait_for("the rotation", || lab.authorities() != before);
+    }
+    lab.stop_all();
+    lab.shift(11 * YEAR);
+    lab.sh_shifted("palyrad extend-root --data-dir r1").ok();
+    lab.start_all();
+    lab.await_ready();
+    fleet_returns(&lab);
+}
+
+#[test]
+fn replica_is_not_ready_while_a_pin_prevents_the_renewal_of_its_ca() {
+    let mut lab = ShiftedLab::new(1);
+    lab.stop_all();
+    // The lab's own cluster is at the newest level already.
+    lab.sh(format!(
+        r"rm -r r1
+        palyra cluster init --data-dir r1 --base-port {}
+        printf '\n[upgrade]\npin_feature_level = 6\n' >>r1/palyrad.toml",
+        lab.port(1, 0)
+    ))
+    .ok();
+    lab.start_all();
+    lab.await_ready();
+    lab.stop_all();
+    lab.shift(11 * YEAR);
+    lab.sh_shifted("palyrad extend-root --data-dir r1").ok();
+    lab.start_all();
+    let readiness = format!("curl -s http://127.0.0.1:{}/health/ready", lab.port(1, 5));
+    wait_for("the cause", || {
+        lab.sh(&readiness).has("remove upgrade.pin_feature_level")
+    });
+    lab.stop_all();
+    lab.sh("sed -i /pin_feature_level/d r1/palyrad.toml").ok();
+    lab.start_all();
+    lab.await_ready();
+    lab.recover_admin();
 }
 
 #[test]

@@ -129,6 +129,8 @@ features! {
     TimeJumps = 7,
     /// A root rotation also reaches the nodes that have visited a restored copy of the cluster.
     SkippedGenerations = 7,
+    /// A replica can replace an unusable intermediate CA without waiting for an older one to be retired.
+    SpareAuthorities = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

@@ -355,6 +355,8 @@ pub const EXPIRE_BATCH: usize = 256;
 pub const ROOTS: usize = 8;
 /// The maximum stored intermediate CAs per replica: the active one, and those whose certificates are still valid.
 pub const AUTHORITIES: usize = 8;
+/// How far a replica may exceed [`AUTHORITIES`] to replace an intermediate CA that it cannot sign with.
+pub const SPARE_AUTHORITIES: usize = 8;
 /// The maximum number of devices, or of operators, in one trust bundle acknowledgement.
 pub const ACK_BATCH: usize = 256;
 /// The maximum number of certificates in one CRL. If there are more, those that expire last are listed.

@@ -21,6 +21,8 @@ pub(crate) use disk::{Disk, OpenDatabase, Watch, start_monitor};
 
 /// How often the gRPC health status is refreshed.
 const REPORT: Duration = Duration::from_secs(1);
+const NOT_RENEWED: &str = "the intermediate CA has expired and is not renewed yet; if this lasts, upgrade all \
+                           replicas and remove upgrade.pin_feature_level";
 
 /// Keeps the gRPC health status up to date with whether this replica can serve nodes, like `/health/ready`.
 pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc<Disk>, tls: Arc<Tls>) {
@@ -54,6 +56,7 @@ fn local_problem(control: &Control, disk: &Disk, tls: &Tls) -> Option<String> {
         .map(str::to_owned)
         .or_else(|| control.clock_problem())
         .or_else(|| tls.problem().map(str::to_owned))
+        .or_else(|| control.has_expired_authority().then(|| NOT_RENEWED.to_owned()))
 }
 
 /// Returns a function that collects a [`Sample`] on demand.

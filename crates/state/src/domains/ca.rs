@@ -25,6 +25,7 @@ pub use crate::commands::ca::{Action, Command};
 use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::tables::{self, Table};
+use crate::{Feature, cluster, limits};
 
 /// The phase of a root CA rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
@@ -435,6 +436,17 @@ pub fn authorities(r: &dyn Read) -> Vec<Authority> {
 #[must_use]
 pub fn authorities_of(r: &dyn Read, replica_id: u64) -> Vec<Authority> {
     tables::AUTHORITIES.list(r, replica_id, usize::MAX)
+}
+
+/// The most intermediate CAs that a replica can have, including the spare ones. Only the replica can tell whether it
+/// needs those.
+#[must_use]
+pub fn max_authorities(r: &dyn Read) -> usize {
+    if cluster::has(r, Feature::SpareAuthorities) {
+        limits::AUTHORITIES + limits::SPARE_AUTHORITIES
+    } else {
+        limits::AUTHORITIES
+    }
 }
 
 /// The intermediate CA that a replica currently issues with.

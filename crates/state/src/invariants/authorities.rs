@@ -81,9 +81,8 @@ fn authorities(r: &dyn Read, findings: &mut Findings) {
             active.count(),
             usize::from(replica.is_member()),
         );
-        findings.expect("authorities are bounded", of.len() <= limits::AUTHORITIES, || {
-            replica.name.clone()
-        });
+        let is_bounded = of.len() <= ca::max_authorities(r);
+        findings.expect("authorities are bounded", is_bounded, || replica.name.clone());
     }
 }
 

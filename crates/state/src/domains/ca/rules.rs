@@ -7,7 +7,7 @@ use super::issuance::{forget_expired, list_changed};
 use super::rotation::{advance, begin, revert};
 use super::{
     Action, AskRotation, Authority, AuthorityCertificate, AuthorityStatus, CertifyAuthority, REPLICA,
-    RetireAuthority, RotateAuthority, active_authority, authorities_of, authority, ca,
+    RetireAuthority, RotateAuthority, active_authority, authorities_of, authority, ca, max_authorities,
 };
 use crate::actor::Actor;
 use crate::identity::NewCertificate;
@@ -96,7 +96,7 @@ fn rotate(txn: &mut Txn<'_>, command: &RotateAuthority) -> Result<Reply, Reject>
     if command.root != ca(txn).issuing {
         return Err(bad_authority(id, "another root signs now"));
     }
-    if authorities_of(txn, id).len() >= limits::AUTHORITIES {
+    if authorities_of(txn, id).len() >= max_authorities(txn) {
         return Err(bad_authority(
             id,
             "too many of its older ones have certificates that are good; wait until some expire",

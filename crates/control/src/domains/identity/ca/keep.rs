@@ -32,6 +32,14 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// How long an intermediate CA is kept after its last certificate has expired, to allow for clock skew.
 const RETIRE_AFTER_MS: u64 = 10 * limits::MINUTE;
 
+/// How soon an intermediate CA must be replaced.
+enum Urgency {
+    /// It still signs, so the renewal can wait.
+    Routine,
+    /// The replica cannot sign with it.
+    Immediate,
+}
+
 impl Control {
     /// Runs the CA loop until this replica stops.
     pub(crate) async fn keep_authorities(self) {
@@ -217,6 +225,17 @@ impl Control {
         Ok((number, authority))
     }
 
+    /// Whether this replica is up to date, and its newest intermediate CA has expired. The listeners do not show that,
+    /// because a start re-signs their copy.
+    #[must_use]
+    pub fn has_expired_authority(&self) -> bool {
+        let Ok((_, authority)) = self.check_fresh().and_then(|()| self.newest_authority()) else {
+            return false;
+        };
+        let validity = self.authorities().describe(authority.der());
+        validity.is_some_and(|validity| validity.not_after_ms <= platform::wall_ms())
+    }
+
     /// Whether a CA begins later than both log time and this replica's clock.
     fn is_for_the_future(&self, validity: &Described, view: &dyn Read) -> bool {
         validity.not_before_ms > platform::wall_ms() && validity.not_before_ms > self.now_ms(view)
@@ -266,11 +285,13 @@ impl Control {
             let Some(active) = ca::active_authority(&view, self.replica_id()) else {
                 return Ok(());
             };
-            if !self.is_due(&view, &active) {
-                return self.forget_keys(&view);
-            }
+            let limit = match self.rotation_due(&view, &active) {
+                None => return self.forget_keys(&view),
+                Some(Urgency::Routine) => limits::AUTHORITIES,
+                Some(Urgency::Immediate) => ca::max_authorities(&view),
+            };
             // At the limit, wait until an older intermediate CA is retired.
-            if ca::authorities_of(&view, self.replica_id()).len() >= limits::AUTHORITIES {
+            if ca::authorities_of(&view, self.replica_id()).len() >= limit {
                 return Ok(());
             }
             (active, ca::ca(&view).issuing, self.ca_time(&view))
@@ -330,21 +351,29 @@ impl Control {
         }
     }
 
-    fn is_due(&self, view: &dyn Read, active: &ca::Authority) -> bool {
+    /// Returns how soon the active intermediate CA must be replaced, or `None` if it can stay.
+    fn rotation_due(&self, view: &dyn Read, active: &ca::Authority) -> Option<Urgency> {
         let own = certificates_of(view, active);
-        let Some(life) = own.first().and_then(|der| self.authorities().describe(der)) else {
-            return false;
-        };
+        let life = self.authorities().describe(own.first()?)?;
         let has_key = {
             let inside = self.authorities().read();
             let keys = inside.keys.as_ref();
             keys.is_some_and(|keys| keys.contains_key(&life.spki_sha256))
         };
+        // A new CA ends with the root at the latest. Renewing one that already does would only use up the limit.
+        let can_last_longer = ca::root(view, ca::ca(view).issuing)
+            .and_then(|root| self.authorities().describe(&root.der))
+            .is_some_and(|root| root.not_after_ms > life.not_after_ms);
+        let now = self.ca_time(view);
+        let expired = can_last_longer && now >= life.not_after_ms;
+        if !has_key || expired || self.is_for_the_future(&life, view) {
+            return Some(Urgency::Immediate);
+        }
         let third = life.not_after_ms.saturating_sub(life.not_before_ms) / 3;
-        let old = self.ca_time(view) > life.not_after_ms.saturating_sub(third);
+        let old = can_last_longer && now > life.not_after_ms.saturating_sub(third);
         let listed = ca::crl(view, active.replica_id, active.number).map_or(0, |crl| crl.entries);
         let full = listed as usize > limits::CRL_ENTRIES / 2;
-        !has_key || old || full || self.is_for_the_future(&life, view) || active.rotation_asked_at != 0
+        (old || full || active.rotation_asked_at != 0).then_some(Urgency::Routine)
     }
 
     /// Deletes the keys of intermediate CAs that the state no longer lists.
