@@ -148,16 +148,7 @@ fn replicas(facts: &Facts, found: &mut Findings) -> Option<String> {
             continue;
         }
         if !replica.reachable {
-            let fix = if facts.has_quorum() {
-                format!("start palyrad there; if it is lost: palyra cluster replace {name}")
-            } else {
-                "start palyrad there".to_owned()
-            };
-            let evidence = match replica.peer_addr.as_str() {
-                "" => "does not respond".to_owned(),
-                address => format!("does not respond at {address}"),
-            };
-            found.add(Warning, name, evidence, fix);
+            add_unreachable(facts, replica, found);
             continue;
         }
         let report = facts.reports.iter().find(|report| report.id == replica.id);
@@ -212,6 +203,20 @@ fn replicas(facts: &Facts, found: &mut Findings) -> Option<String> {
         }
     }
     Some(format!("all are ready, at index {head}"))
+}
+
+fn add_unreachable(facts: &Facts, replica: &ReplicaStatus, found: &mut Findings) {
+    let name = &replica.name;
+    let fix = if facts.has_quorum() {
+        format!("start palyrad there; if it is lost: palyra cluster replace {name}")
+    } else {
+        "start palyrad there".to_owned()
+    };
+    let evidence = match replica.peer_addr.as_str() {
+        "" => "does not respond".to_owned(),
+        address => format!("does not respond at {address}"),
+    };
+    found.add(Warning, name, evidence, fix);
 }
 
 fn differ(one: &ReplicaStatus, other: &ReplicaStatus) -> bool {
