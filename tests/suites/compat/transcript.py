@@ -42,6 +42,8 @@ VOLATILE = (
     "about|description|out.detail|(error_)?message|(out|error).next|fix|problem|title|options.label",
     # Positions in the log, and counts that background work changes.
     r"(\w+_)?index|(session_)?epoch|term|revision|feature_level|crl_number|(classes|out).rows|operators_acknowledged",
+    # The journal can end with the summary of denied calls, which has several rows and is written in the background.
+    "out.last.ordinal",
     # Measurements, and times that are stored in the background.
     r"(last_seen_|contact_|oldest_approval_)?age_ms|(last_seen|(last_)?used|oldest)_at(_ms)?|clock_skew_ms|lag",
     r"link.(\w+_bytes|round_trip_ms)|acknowledged.\w+",
