@@ -54,6 +54,11 @@ struct Changed {
     seen: String,
 }
 
+/// A replacement that failed after the old replica was killed.
+struct Unfinished {
+    seen: String,
+}
+
 #[async_trait]
 impl Nemesis for Member {
     fn name(&self) -> &str {
@@ -78,23 +83,39 @@ impl Nemesis for Member {
 
     async fn start(&self, run: &Arc<Run>, _: &Step, targets: &[u64]) -> Result<Box<dyn Fault>> {
         let _turn = run.membership.lock().await;
-        let mut seen = String::new();
-        if self.replace {
-            let old = *targets.first().context("nobody to replace")?;
-            ensure!(
-                run.cluster.replicas().len() > 2,
-                "with fewer than three replicas none can be replaced"
-            );
-            run.cluster.kill(old).await?;
-            run.cluster.strike_out(old)?;
-            if let Err(error) = remove(run, old).await {
-                // The replica is still a member, so the others need it running.
-                run.cluster.reinstate(old)?;
-                run.cluster.start(old).await?;
-                return Err(error);
-            }
-            seen = format!("r{old} was killed and removed; {}; ", old_self(run, old).await?);
+        if !self.replace {
+            return self.add(run, String::new()).await;
         }
+        let old = *targets.first().context("nobody to replace")?;
+        ensure!(
+            run.cluster.replicas().len() > 2,
+            "with fewer than three replicas none can be replaced"
+        );
+        run.cluster.kill(old).await?;
+        // An error would mark the fault as skipped, and the checkers would expect a healthy cluster during it.
+        Ok(self.replace_killed(run, old).await.unwrap_or_else(|error| {
+            Box::new(Unfinished {
+                seen: format!("r{old} was killed, but not replaced: {error:#}"),
+            })
+        }))
+    }
+}
+
+impl Member {
+    async fn replace_killed(&self, run: &Arc<Run>, old: u64) -> Result<Box<dyn Fault>> {
+        run.cluster.strike_out(old)?;
+        if let Err(error) = remove(run, old).await {
+            // The replica is still a member, so the others need it running.
+            run.cluster.reinstate(old)?;
+            run.cluster.start(old).await?;
+            return Err(error);
+        }
+        let seen = format!("r{old} was killed and removed; {}; ", old_self(run, old).await?);
+        self.add(run, seen).await
+    }
+
+    /// Adds a replica and waits for its promotion. `seen` is the evidence so far.
+    async fn add(&self, run: &Arc<Run>, mut seen: String) -> Result<Box<dyn Fault>> {
         let (new, started) = self.join(run, &mut seen).await?;
         let joined = match started {
             Ok(()) => run.cluster.settled(CALL).await.map(|_| ()),
@@ -111,9 +132,7 @@ impl Nemesis for Member {
             seen,
         }))
     }
-}
 
-impl Member {
     /// Joins a new replica, and returns its id and the result of starting it. A replacement is retried, because a clock
     /// fault can make the join fail and leave the cluster with too few members. Failures are appended to `seen`, since
     /// they may be product bugs.
@@ -185,5 +204,12 @@ impl Fault for Changed {
             true,
             format!("{}, and was removed again", self.seen),
         ))
+    }
+}
+
+#[async_trait]
+impl Fault for Unfinished {
+    async fn stop(self: Box<Self>, _: &Arc<Run>) -> Result<Evidence> {
+        Ok(Evidence::when(false, self.seen))
     }
 }
