@@ -34,6 +34,23 @@ fn predecessor_and_its_restored_successor_both_warn() {
 }
 
 #[test]
+fn revocation_after_a_restore_does_not_count_former_replicas() {
+    let mut lab = Lab::new(1);
+    lab.await_feature_level();
+    lab.add_node("n1");
+    lab.ok("backup save one.backup");
+    lab.kill(1);
+    let place = format!("--data-dir new --name r1 --base-port {} --use", lab.port(1, 0));
+    lab.ok(format!("backup restore one.backup --kek r1/kek.key {place}"));
+    lab.serve("restored", "palyrad run --config new/palyrad.toml");
+    lab.retry("device get n1");
+
+    let revoked = lab.json("device revoke n1 --reason test");
+    assert_eq!(revoked["enforced"].as_array().unwrap().len(), 1, "{revoked}");
+    assert_ne!(revoked["enforced"][0], 1);
+}
+
+#[test]
 fn root_rotation_reaches_a_node_that_has_visited_a_restored_copy() {
     let mut lab = Lab::new(1);
     lab.await_feature_level();

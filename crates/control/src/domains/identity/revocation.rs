@@ -13,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use palyra_platform::{self as platform, Instant};
 use palyra_proto::node::v1 as wire;
 use palyra_replica::{PeerError, Refusal as PeerRefusal};
-use palyra_state::{Id, cluster, identity};
+use palyra_state::{Id, backup, cluster, identity};
 
 use crate::base::caller::{Answers, Origin};
 use crate::base::convert::millis;
@@ -225,13 +225,17 @@ impl Control {
     }
 
     /// Returns the replicas that may serve nodes: all members, and recently removed ones that may not know it yet.
+    ///
+    /// Replicas from before a restore are left out. They may have a quorum of their own, so their silence would not
+    /// show that they have stopped serving.
     pub(super) fn may_serve(&self) -> Vec<(u64, String)> {
         let view = self.replica().view();
         let lingers = millis(REMOVED_LINGERS);
         let earliest = self.now_ms(&view).saturating_sub(lingers);
         let replicas = cluster::replicas(&view).into_iter();
+        let first = backup::restoration(&view).map_or(0, |restored| restored.first_replica);
         replicas
-            .filter(|replica| replica.is_member() || replica.removed_at > earliest)
+            .filter(|replica| replica.is_member() || (replica.id >= first && replica.removed_at > earliest))
             .map(|replica| (replica.id, replica.name))
             .collect()
     }
