@@ -36,6 +36,13 @@ pub(crate) fn store_cold_records(lab: &mut Lab) {
     lab.ok(format!("--endpoint {} backup save good.backup", lab.node_addr(1)));
 }
 
+/// Waits until RocksDB has rewritten the table files of its first flush to clear their sequence numbers. If that
+/// compaction met the damage, the replica would abort.
+fn await_first_compaction(lab: &Lab) {
+    let pending = r"LC_ALL=C grep -aLP 'largest\.seqno\x00' r1/db/*.sst 2>&1 || true";
+    wait_for("the first compaction", || lab.sh(pending).ok().is_empty());
+}
+
 /// Overwrites four bytes in each table file of replica 1 that holds those records.
 pub(crate) fn damage_cold_records(lab: &Lab) {
     let input = std::fs::read(lab.path().join("input.json")).unwrap();
@@ -58,6 +65,7 @@ fn damaged_leader_hands_over_and_is_replaced_as_the_status_says() {
     let mut lab = Lab::with_settings(3, OFTEN);
     lab.add_node("n1");
     store_cold_records(&mut lab);
+    await_first_compaction(&lab);
     wait_for("r1 to lead", || {
         lab.run("cluster transfer-leader --to r1");
         lab.json("cluster status")["leader_id"] == 1
@@ -82,6 +90,7 @@ fn only_replica_keeps_serving_but_writes_no_backup_of_damaged_data() {
     let mut lab = Lab::with_settings(1, OFTEN);
     lab.add_node("n1");
     store_cold_records(&mut lab);
+    await_first_compaction(&lab);
     damage_cold_records(&lab);
 
     lab.run("backup save bad.backup").exits(7, "E1515");
@@ -97,6 +106,7 @@ fn only_replica_keeps_serving_but_writes_no_backup_of_damaged_data() {
     lab.ok("backup schedule --no-wait --every 1m --trial-every 0s --to \"$PWD/backups\"");
     lab.repeat("backup status", |outcome| outcome.code == 14)
         .exits(14, "damaged");
+    assert!(!lab.run("doctor").has("move the directory aside"));
     assert_eq!(lab.sh("ls backups").ok(), "");
 }
 

@@ -317,7 +317,7 @@ impl Refusal {
                 "free some space there; palyra cluster status shows all disks".to_owned()
             }
             Refusal::ClockWrong => "on its machine: timedatectl set-ntp true".to_owned(),
-            Refusal::DatabaseDamaged => "use another replica, and see: palyra cluster status".to_owned(),
+            Refusal::DatabaseDamaged => "for the repair, see: palyra cluster status".to_owned(),
             Refusal::BackupTarget { .. } => "correct the target, or add --force to skip the test".to_owned(),
             Refusal::SessionEnded { .. } => "connect again, to any replica".to_owned(),
             Refusal::Protocol { .. } => {

@@ -87,7 +87,7 @@ impl Code {
     }
 
     /// Returns the stable error code, such as `E9100`.
-    fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Code::Internal => "E9100",
             Code::Usage => "E9101",

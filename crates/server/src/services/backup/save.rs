@@ -166,7 +166,7 @@ impl BackupWriter for Host {
                 written.map_err(|error| Failure::new(Code::Disk, error))
             });
             if let Err(cause) = sent {
-                tracing::warn!(%cause, "a backup was not sent");
+                tracing::warn!(cause = cause.cause(), "a backup was not sent");
                 super::report_damage(&scratch, &cause);
                 let _ = send(Err(error_of(&cause)));
             }

@@ -28,7 +28,7 @@ use super::copy::{self, Scratch};
 use super::offline;
 use super::save::Checkpoint;
 use super::store::{self, Pruning, Retention, Store};
-use crate::base::exit::Failure;
+use crate::base::exit::{Code, Failure};
 
 /// How often the runner checks whether a backup is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -137,10 +137,15 @@ impl Runner {
         }
         let step = outcome.as_ref().err().map(|failed| failed.0);
         if let Err((step, error)) = outcome {
-            if let Some(failure) = error.downcast_ref::<Failure>() {
-                super::report_damage(&self.scratch, failure);
-            }
-            let text = format!("on {}: {error:#}", own_name(&self.replica)).replace(char::is_control, " ");
+            let cause = match error.downcast_ref::<Failure>() {
+                Some(failure) if failure.code() == Code::Damaged => {
+                    super::report_damage(&self.scratch, failure);
+                    // The failure's advice is for a stopped replica. The status has the advice for this one.
+                    format!("{}: {}", failure.code().as_str(), failure.cause())
+                }
+                _ => format!("{error:#}"),
+            };
+            let text = format!("on {}: {cause}", own_name(&self.replica)).replace(char::is_control, " ");
             text[..text.floor_char_boundary(limits::BACKUP_TEXT_MAX)].clone_into(&mut record.failure);
             record.set_failed_step(step);
             tracing::warn!(
