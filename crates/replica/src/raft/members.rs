@@ -227,6 +227,11 @@ impl Core {
             .collect();
         let mut target = match to {
             Some(id) if voters.contains(&id) => id,
+            Some(id) if id == self.me() => {
+                return Err(MemberError::Impossible(format!(
+                    "replica {id} is already the leader"
+                )));
+            }
             Some(id) => {
                 return Err(MemberError::Impossible(format!(
                     "replica {id} is not one of the other voters"

@@ -408,7 +408,7 @@ impl StatusView {
                 ));
             }
         }
-        if self.voters > 1 && self.failures_tolerated == 0 {
+        if has_majority && self.voters > 1 && self.failures_tolerated == 0 {
             warnings.push("no further failure is tolerated".to_owned());
         }
         warnings
@@ -548,6 +548,8 @@ mod tests {
         assert!(differing.warnings()[0].contains("differ at index 9"));
         let mut lost = view();
         lost.replicas[1].reachable = false;
+        lost.failures_tolerated = 0;
+        assert_eq!(lost.warnings().len(), 1, "{:?}", lost.warnings());
         assert!(lost.warnings()[0].contains("cannot be reached, and no majority"));
         let mut alone = view();
         alone.replicas[1].contact_age_ms = u64::MAX;

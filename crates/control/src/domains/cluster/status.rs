@@ -386,7 +386,7 @@ fn no_hand_over(problem: String) -> Error {
     Error::invalid(
         "to",
         problem,
-        "name a voter that is up: palyra cluster status shows them",
+        "name another voter that is up: palyra cluster status shows them",
     )
 }
 
