@@ -39,6 +39,15 @@ impl Moment {
         }
     }
 
+    /// The expiry of something that the cluster has just created. If it is long past, a clock is wrong.
+    pub fn new_expiry_text(self, now_ms: u64) -> String {
+        let text = self.to_text(now_ms);
+        if self.0 == 0 || now_ms.saturating_sub(self.0) < 60_000 {
+            return text;
+        }
+        format!("{text} by this machine's clock; compare it with the cluster's: palyra doctor")
+    }
+
     /// The time relative to now, such as "3m ago" or "in 2h". "-" if it is unset.
     pub fn to_text(self, now_ms: u64) -> String {
         if self.0 == 0 {
@@ -99,6 +108,15 @@ pub fn millis(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_expiry_in_the_past_points_to_the_clocks() {
+        let now = 3_600_000;
+        assert_eq!(Moment(now + 600_000).new_expiry_text(now), "in 10m");
+        assert_eq!(Moment(0).new_expiry_text(now), "-");
+        let past = Moment(now - 600_000).new_expiry_text(now);
+        assert!(past.starts_with("10m ago by this machine's clock"), "{past}");
+    }
 
     #[test]
     fn times_serialise_as_rfc3339_or_null() {

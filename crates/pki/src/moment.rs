@@ -17,14 +17,14 @@ pub fn date(ms: u64) -> String {
         .unwrap_or_else(|| "a time that no calendar has".to_owned())
 }
 
-/// Formats the difference between two times, such as `47 hours`, in the largest unit that fits at least twice.
+/// Formats the difference between two times, such as `47 hours`, rounded to the largest unit that fits twice.
 #[must_use]
 pub fn apart(one_ms: u64, other_ms: u64) -> String {
     let seconds = one_ms.abs_diff(other_ms) / 1_000;
     let units = [(86_400, "day"), (3_600, "hour"), (60, "minute")];
     let fits = units.into_iter().find(|(size, _)| seconds >= 2 * size);
     let (size, unit) = fits.unwrap_or((1, "second"));
-    let count = seconds / size;
+    let count = (seconds + size / 2) / size;
     format!("{count} {unit}{}", if count == 1 { "" } else { "s" })
 }
 
@@ -40,6 +40,8 @@ mod tests {
         let hour = 3_600_000;
         for (distance, told) in [
             (49 * hour, "2 days"),
+            (72 * hour - 5_000, "3 days"),
+            (48 * hour - 5_000, "48 hours"),
             (47 * hour, "47 hours"),
             (hour, "60 minutes"),
             (61_000, "61 seconds"),

@@ -219,7 +219,7 @@ async fn join_token(global: &Global, session: &Session, name: String, ttl: Optio
     let facts = [
         ("token", answer.token.clone()),
         ("for", name.clone()),
-        ("expires", expires_at.to_text(palyra_client::wall_ms())),
+        ("expires", expires_at.new_expiry_text(palyra_client::wall_ms())),
         (
             "next",
             format!("on the new machine: palyrad join --token TOKEN --data-dir DIR --name {name}"),

@@ -274,7 +274,7 @@ async fn code(global: &Global, session: &Session, mint: Mint) -> Result {
         ("code", format!("C{}", minted.code.number)),
         (
             "expires",
-            minted.code.expires_at.to_text(palyra_client::wall_ms()),
+            minted.code.expires_at.new_expiry_text(palyra_client::wall_ms()),
         ),
         (
             "next",

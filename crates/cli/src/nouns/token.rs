@@ -152,7 +152,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 limit,
                 work_only,
                 ("approves", view.approves()),
-                ("expires", view.expires_at.to_text(wall_ms())),
+                ("expires", view.expires_at.new_expiry_text(wall_ms())),
                 (
                     "next",
                     "save it now, it is not shown again; palyra token ls shows its name".to_owned(),

@@ -272,7 +272,7 @@ pub(super) async fn run(global: &Global, client: &Client, args: &Args) -> Result
             ),
         ),
         ("advice", advice(left + 1)),
-        ("expires", expires_at.to_text(wall_ms())),
+        ("expires", expires_at.new_expiry_text(wall_ms())),
         (
             "next",
             format!("on the new machine:\n{}", replaced.commands.join("\n")),

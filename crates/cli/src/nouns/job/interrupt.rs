@@ -20,12 +20,15 @@ pub(super) fn waiting(job: &DispatchInfo) -> Option<String> {
         .deadline_at_ms
         .saturating_sub(wall_ms())
         .next_multiple_of(1_000);
+    // By this machine's clock the deadline may have passed, while by the cluster's it has not.
+    let limit = match left {
+        0 => String::new(),
+        _ => format!(", for {} at most", span(left)),
+    };
     (job.state == "queued" && !job.waits_for.is_empty()).then(|| {
         format!(
-            "the job waits for {}, for {} at most; to cancel it: palyra job cancel {}",
-            job.waits_for,
-            span(left),
-            job.id
+            "the job waits for {}{limit}; to cancel it: palyra job cancel {}",
+            job.waits_for, job.id
         )
     })
 }
@@ -74,6 +77,11 @@ mod tests {
             rendered.contains("no session") && rendered.ends_with("palyra job cancel J"),
             "{rendered}"
         );
+        let overdue = DispatchInfo {
+            deadline_at_ms: 1,
+            ..job("queued")
+        };
+        assert!(rendered.contains("at most") && !waiting(&overdue).unwrap().contains("at most"));
         assert_eq!(waiting(&job("dispatched")), None);
         assert!(words("J", &job("queued")).contains("still queued"));
         assert!(

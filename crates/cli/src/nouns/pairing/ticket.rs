@@ -51,7 +51,10 @@ pub(super) async fn run(global: &Global, session: &Session, ticket: Ticket) -> R
         return Err(lost_secret("ticket", view.number));
     }
     let code = ("code", format!("C{}", view.number));
-    let expires = ("expires", view.expires_at.to_text(palyra_client::wall_ms()));
+    let expires = (
+        "expires",
+        view.expires_at.new_expiry_text(palyra_client::wall_ms()),
+    );
     let out = global.out();
     if let Some(place) = place {
         let path = place.path.display().to_string();
