@@ -9,6 +9,7 @@ pub mod files;
 pub mod json;
 pub mod log_filter;
 pub mod proxy;
+pub mod reserve;
 pub mod schema;
 pub mod size;
 pub mod sys;

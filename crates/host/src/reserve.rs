@@ -1,0 +1,135 @@
+//! [`Reserve`]: spare files, with which a small file can still be replaced on a full disk.
+//!
+//! Deleting a large file first would not be enough. Another program may take the space at once, and ext4 gives none of
+//! it to an ordinary user while root is using the blocks that are set aside for root. So a spare is overwritten in
+//! place, which needs neither a block nor an inode, and is then renamed to its target.
+//!
+//! Invariant: as with [`files::replace`], a file has its old or its new contents after a crash.
+
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use crate::files::{self, Folder, Mode};
+
+/// The number of spares. Undoing a bundle with eight services replaces about ten files in one directory tree.
+const SPARES: usize = 24;
+/// The size of each spare in bytes. A larger file takes the space of several.
+const SPARE_BYTES: usize = 32 * 1024;
+/// The name of a spare while it is being overwritten. After a crash it may hold a secret, so it is never used again.
+const TAKEN: &str = "taken";
+
+/// Keeps two threads from taking the same spare. Processes that share a reserve need a lock of their own.
+static IN_USE: Mutex<()> = Mutex::new(());
+
+/// A directory of spare files. It serves the files on the same mount.
+#[derive(Debug, Clone)]
+pub struct Reserve {
+    dir: PathBuf,
+}
+
+/// Whether an operation failed for lack of blocks, inodes or quota.
+#[must_use]
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+impl Reserve {
+    /// Refers to the reserve in the directory `parent`. It is empty until [`Reserve::fill`].
+    #[must_use]
+    pub fn of(parent: &Path) -> Reserve {
+        Reserve {
+            dir: parent.join(".palyra-reserve"),
+        }
+    }
+
+    /// Creates the spares that are missing.
+    ///
+    /// # Errors
+    /// The disk is full, or the directory is not writable.
+    pub fn fill(&self) -> io::Result<()> {
+        let _in_use = IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+        files::make_dir(files::folder_of(&self.dir), 0o755, Folder::Data)?;
+        files::make_dir(&self.dir, 0o700, Folder::Data)?;
+        let _ = fs::remove_file(self.dir.join(TAKEN));
+        let missing: Vec<PathBuf> = self.paths().filter(|path| !is_spare(path)).collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let contents = incompressible_bytes();
+        for path in missing {
+            let _ = fs::remove_file(&path);
+            let written = files::create_new(&path, Mode::Secret, Folder::Data)?.write_all(&contents);
+            if written.is_err() {
+                let _ = fs::remove_file(&path);
+                return written;
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`files::replace`] for a file with the permissions `bits`, but uses a spare if the disk is full.
+    ///
+    /// # Errors
+    /// Those of [`files::replace`]. The disk counts as full only once the spares are used up.
+    pub fn replace(&self, path: &Path, bytes: &[u8], bits: u32, folder: Folder) -> io::Result<()> {
+        let mode = Mode::from_bits(bits);
+        let mut result = files::replace(path, bytes, mode, folder);
+        if !result.as_ref().is_err_and(is_full) {
+            return result;
+        }
+        let _in_use = IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+        for spare in self.paths().filter(|path| is_spare(path)) {
+            if self.overwrite(&spare, path, bytes, bits).is_ok() {
+                return Ok(());
+            }
+            // The file is larger than a spare, or the file system copies on write. Both need free space.
+            let _ = fs::remove_file(&spare);
+            let _ = fs::remove_file(self.dir.join(TAKEN));
+            result = files::replace(path, bytes, mode, folder);
+            if !result.as_ref().is_err_and(is_full) {
+                break;
+            }
+        }
+        result
+    }
+
+    /// Deletes the reserve.
+    pub fn remove(&self) {
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+
+    fn paths(&self) -> impl Iterator<Item = PathBuf> {
+        (0..SPARES).map(|number| self.dir.join(number.to_string()))
+    }
+
+    fn overwrite(&self, spare: &Path, target: &Path, bytes: &[u8], bits: u32) -> io::Result<()> {
+        let taken = self.dir.join(TAKEN);
+        files::rename(spare, &taken)?;
+        let mut file = File::options().write(true).open(&taken)?;
+        file.write_all(bytes)?;
+        file.set_len(bytes.len() as u64)?;
+        #[cfg(unix)]
+        file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(bits))?;
+        #[cfg(not(unix))]
+        let _ = bits;
+        file.sync_all()?;
+        drop(file);
+        let target = files::behind_links(target)?;
+        files::rename(&taken, &target)?;
+        files::sync_parent(&target)
+    }
+}
+
+fn is_spare(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|found| found.is_file() && found.len() == SPARE_BYTES as u64)
+}
+
+/// The contents of a spare. A file system that compresses would give zeros no blocks.
+fn incompressible_bytes() -> Vec<u8> {
+    let random = RandomState::new();
+    let words = (0..SPARE_BYTES / 8).map(|index| random.hash_one(index));
+    words.flat_map(u64::to_le_bytes).collect()
+}
