@@ -1,17 +1,16 @@
-//! The [`Config`] that a deployment gives a bundle on one machine, and the machine's [`Report`] about it.
+//! The [`Config`] that a deployment gives a bundle on one machine.
 //!
 //! Nobody signs a configuration. Invariant: it has only the settings and credentials that the signed manifest declares,
 //! and every setting passes its [`Rule`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use palyra_types::limits::deployments::{CREDENTIALS, RULES_BYTES};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::names::is_word;
-use crate::{Manifest, Rule, Version, is_value_name};
+use crate::{Manifest, Rule, is_value_name};
 
 /// The rules of a bundle's settings, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -186,50 +185,5 @@ impl Manifest {
             .ok_or_else(|| {
                 format!("the services can have {CREDENTIALS} `secrets`, with names of a-z 0-9 _ -")
             })
-    }
-}
-
-/// The fact `state.NAME`: what the cluster must know of a bundle on a machine, besides its version.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Report {
-    /// The [`Config::digest`] of the last healthy version.
-    pub config: String,
-    /// The kept version.
-    pub kept: Option<Version>,
-    /// The highest version that the machine has had.
-    pub highest: Option<Version>,
-    /// Whether a file or a unit differs from what was installed.
-    pub is_altered: bool,
-    /// The sources of the secrets whose values the machine has.
-    pub secrets: BTreeSet<String>,
-}
-
-impl Report {
-    /// Reads a fact, and ignores the words that it does not know.
-    #[must_use]
-    pub fn parse(text: &str) -> Report {
-        let mut report = Report::default();
-        for word in text.split(' ') {
-            match word.split_once('=').unwrap_or((word, "")) {
-                ("config", digest) => digest.clone_into(&mut report.config),
-                ("kept", version) => report.kept = version.parse().ok(),
-                ("highest", version) => report.highest = version.parse().ok(),
-                ("altered", _) => report.is_altered = true,
-                ("secret", source) => drop(report.secrets.insert(source.to_owned())),
-                _ => {}
-            }
-        }
-        report
-    }
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut words = Vec::from_iter(self.highest.iter().map(|it| format!("highest={it}")));
-        words.extend(self.kept.iter().map(|it| format!("kept={it}")));
-        words.extend((!self.config.is_empty()).then(|| format!("config={}", self.config)));
-        words.extend(self.is_altered.then(|| "altered".to_owned()));
-        words.extend(self.secrets.iter().map(|it| format!("secret={it}")));
-        f.write_str(&words.join(" "))
     }
 }

@@ -28,12 +28,12 @@ mod trial;
 mod trust;
 
 pub use archive::{CAPABILITIES_FILE, TOOLS_FILE, check_archive, check_files, unpack};
-pub use config::{Config, Delivery, Report, Rules, secret_of, set_at, source};
+pub use config::{Config, Delivery, Rules, secret_of, set_at, source};
 pub use error::{Error, Result, code};
 pub use file::{Bundle, HEAD_MAX, Head, SIGNATURES_MAX};
 pub use manifest::{Archive, FILES_MAX, FORMAT, FileEntry, Link, MANIFEST_MAX, Manifest, Mode, UNPACKED_MAX};
 pub use names::{AGENT, ANY, KEYS, KEYS_FILE, NAME_MAX, check_name, check_path, platform};
-pub use palyra_types::Version;
+pub use palyra_types::{Condition, Report, Version};
 pub use rules::{Rule, Type, is_value_name};
 pub use service::Service;
 pub use signing::{Scratch, sign};

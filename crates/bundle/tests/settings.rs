@@ -254,6 +254,8 @@ proptest! {
         versions in vec(option::of(select(vec!["1", "4.2.0-rc.1", "2026.01.05+b7"])), 2),
         secrets in btree_set(("[a-z][a-z0-9._-]{0,40}", any::<u64>(), any::<u64>()), 0..3),
         noise in "\\PC{0,40}",
+        (cause, problem) in ("( |%|\\+|25|2B|altered|=){0,8}", "\\PC{0,40}"),
+        condition in option::of(select(palyra_bundle::Condition::ALL.to_vec())),
     ) {
         for (name, serial, version) in &secrets {
             let source = source(name, *serial, *version);
@@ -261,7 +263,8 @@ proptest! {
         }
         let [kept, highest] = [0, 1].map(|at| versions[at].map(|it| it.parse().unwrap()));
         let secrets = secrets.iter().map(|(name, serial, version)| source(name, *serial, *version)).collect();
-        let report = Report { config, kept, highest, is_altered, secrets };
+        let digest = config.clone();
+        let report = Report { digest, config, kept, highest, is_altered, secrets, condition, cause, problem };
         prop_assert_eq!(&Report::parse(&format!("later={} {report}", noise.replace(' ', ""))), &report);
         let any = Report::parse(&noise);
         prop_assert_eq!(Report::parse(&any.to_string()), any);

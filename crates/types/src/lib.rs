@@ -4,6 +4,7 @@
 //! re-exports them and uses them during apply, so they must be deterministic too: no clock, no randomness and no I/O.
 
 pub mod allowlist;
+mod condition;
 mod duration;
 pub mod egress;
 pub mod facts;
@@ -18,15 +19,18 @@ mod named;
 pub mod names;
 mod quote;
 mod rate;
+mod report;
 mod role;
 pub mod schemas;
 mod version;
 
+pub use condition::Condition;
 pub use duration::duration;
 pub use feature::Feature;
 pub use ids::{Checksum, Digest, Fingerprint, Id};
 pub use isolation::Isolation;
 pub use quote::{quote, quote_list, quote_map};
 pub use rate::Rate;
+pub use report::Report;
 pub use role::Role;
 pub use version::Version;

@@ -110,7 +110,7 @@ impl Store {
             config: state.current.map(|it| it.config.digest()).unwrap_or_default(),
             kept: state.kept.map(|it| it.release.version),
             highest: state.highest.map(|it| it.version),
-            is_altered: false,
+            ..Report::default()
         })
     }
 

@@ -143,6 +143,7 @@ impl Machine {
             highest: version(self.highest),
             is_altered: self.altered_at.is_some_and(|at| at <= platform::now()),
             secrets: self.values.keys().cloned().collect(),
+            ..Report::default()
         };
         let all = [
             (facts::bundle(NAME), self.version.to_string()),
