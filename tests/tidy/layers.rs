@@ -89,8 +89,17 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["palyra-proto", "palyra-pki", "palyra-quic", "palyra-host"],
     ),
     (
+        "palyra-capability",
+        &["palyra-bundle", "palyra-host", "palyra-pki", "palyra-types"],
+    ),
+    (
+        "palyra-runner",
+        &["palyra-bundle", "palyra-capability", "palyra-host"],
+    ),
+    (
         "palyra-worker",
         &[
+            "palyra-capability",
             "palyra-client",
             "palyra-types",
             "palyra-pki",
@@ -101,6 +110,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-node",
         &[
+            "palyra-capability",
+            "palyra-runner",
             "palyra-bundle",
             "palyra-client",
             "palyra-egress",
@@ -124,6 +135,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-agent",
         &[
+            "palyra-runner",
             "palyra-version",
             "palyra-client",
             "palyra-host",
@@ -375,6 +387,22 @@ fn agent_does_not_depend_on_replica_or_operator_libraries() {
         "librocksdb-sys",
     ] {
         assert!(!agent.contains(&format!("\n{library} v")), "{library}");
+    }
+}
+
+/// The runner has root's privileges, so it must stay small enough to audit.
+#[test]
+fn runner_does_not_depend_on_agent_or_cluster_protocol() {
+    let runner = tree("--edges normal --package palyra-runner");
+    assert!(runner.contains("palyra-capability"));
+    for library in [
+        "palyra-node",
+        "palyra-client",
+        "palyra-worker",
+        "palyra-proto",
+        "tonic",
+    ] {
+        assert!(!runner.contains(&format!("\n{library} v")), "{library}");
     }
 }
 

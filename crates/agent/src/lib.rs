@@ -151,7 +151,7 @@ pub async fn run(global: &Global, verb: Verb) -> Result {
         #[cfg(target_os = "linux")]
         Verb::Runner => {
             log::log_to_stderr();
-            Ok(palyra_node::root::serve::run().await?)
+            Ok(palyra_runner::serve::run().await?)
         }
         Verb::Uninstall(folder) => agent::uninstall(out, &folder),
         Verb::Mediation(verb) => mediation::run(out, verb).await,

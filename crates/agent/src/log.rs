@@ -69,7 +69,7 @@ mod tests {
         for (text, expected) in [
             (
                 "WARN, palyra_node::work=debug,",
-                "palyra_node::jobs::runner=debug,palyra_node::work=debug,warn",
+                "palyra_node::jobs::executor=debug,palyra_node::work=debug,warn",
             ),
             ("info,h2[conn{a=1,b=2}]=trace,[x]=debug", "h2=trace,info"),
             ("quinn", "quinn=trace"),

@@ -48,3 +48,8 @@ pub use trust::{Trust, Verified};
 pub fn digest(bytes: &[u8]) -> String {
     hex::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes))
 }
+
+/// Formats an error for a job's result or the agent's status, which have one line for it.
+pub fn explain(error: &Error) -> String {
+    format!("{}: {}; next: {}", error.code, error.message, error.next)
+}

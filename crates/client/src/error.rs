@@ -408,6 +408,32 @@ impl From<Missed> for Error {
     }
 }
 
+impl From<Error> for palyra_host::error::Error {
+    fn from(error: Error) -> Self {
+        use palyra_host::error::Kind;
+
+        let kind = match error.class {
+            Class::NotFound => Kind::NotFound,
+            Class::Conflict => Kind::Conflict,
+            Class::Precondition | Class::Expired => Kind::Precondition,
+            Class::Denied => Kind::Auth,
+            Class::Invalid => Kind::Usage,
+            Class::Exhausted => Kind::Policy,
+            Class::Unavailable | Class::Stale => Kind::NoQuorum,
+            Class::Unknown => Kind::Unknown,
+            Class::Unreachable => Kind::Unreachable,
+            Class::Unsupported => Kind::Unsupported,
+            Class::Internal => Kind::Internal,
+        };
+        Self {
+            kind,
+            code: error.code,
+            message: error.message,
+            next: error.next,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

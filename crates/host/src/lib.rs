@@ -5,7 +5,9 @@
 
 pub mod count;
 pub mod duration;
+pub mod error;
 pub mod files;
+pub mod ids;
 pub mod json;
 pub mod log_filter;
 pub mod proxy;
@@ -13,6 +15,7 @@ pub mod reserve;
 pub mod schema;
 pub mod size;
 pub mod sys;
+pub mod systemd;
 pub mod text;
 pub mod unit;
 pub mod url;

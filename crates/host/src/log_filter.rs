@@ -20,16 +20,25 @@ const MOVED: &str = "\
     control::tasks control::extras::tasks
     control::workers control::domains::work::workers
     control::workers::care control::domains::work::workers::monitor
+    node::connection node::agent::connection
+    node::connection node::network
+    node::connection::network node::network
+    node::egress node::roles::egress
     node::egress::dial worker::egress::dial
-    node::feed node::connection::feed
+    node::feed node::agent::connection::feed
+    node::jobs::runner node::jobs::executor
     node::ledger node::jobs::ledger
     node::link node::identity::credentials
     node::pair node::identity::pair
+    node::root runner
     node::run node::process::run
+    node::schemas node::agent::schemas
     node::service node::process::service
-    node::session node::connection::session
+    node::session node::agent::connection::session
     node::socket node::process::socket
-    node::work node::jobs::runner
+    node::streams node::agent::streams
+    node::work node::jobs::executor
+    node::worker node::roles::worker
     node::worker worker
     node::worker::cgroup worker::sandbox::cgroup
     node::worker::desk worker::manager
@@ -57,7 +66,7 @@ pub fn with_moved_modules(filter: &str) -> String {
         let (target, level) = directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
         for (old, new) in MOVED.lines().filter_map(|line| line.trim().split_once(' ')) {
             // A module that left its crate is also selected through its old parents.
-            let has_left = below(old, target).is_some() && new == "worker";
+            let has_left = below(old, target).is_some() && !new.contains("::");
             if let Some(rest) = below(target, old).or_else(|| has_left.then(String::new)) {
                 directives.push(format!("palyra_{new}{rest}{level}"));
             }
@@ -78,8 +87,9 @@ mod tests {
                 "warn,palyra_control::ca::keep=debug",
                 "palyra_control::domains::identity::ca::keep=debug,",
             ),
-            ("palyra_node=trace", "palyra_worker=trace,"),
-            ("palyra_node::work", "palyra_node::jobs::runner,"),
+            ("palyra_node=trace", "palyra_runner=trace,palyra_worker=trace,"),
+            ("palyra_node::root::serve=off", "palyra_runner::serve=off,"),
+            ("palyra_node::work", "palyra_node::jobs::executor,"),
             ("info,palyra_control=debug,palyra_node::runs=off", ""),
         ] {
             assert_eq!(with_moved_modules(filter), format!("{added}{filter}"));

@@ -6,28 +6,39 @@
 
 mod bare;
 mod connect;
+pub(crate) mod connection;
+mod schemas;
+pub(crate) mod setup;
+pub mod simulated;
+pub(crate) mod streams;
+#[cfg(test)]
+mod testing;
+mod transfers;
+#[cfg(test)]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
+mod worker_tests;
 
 use std::time::Duration;
 
 use palyra_client::{Connection, wall_ms};
+use palyra_host::error::Result;
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
 use palyra_worker::LeaseManager;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::connection::network::Ways;
-use crate::connection::poll;
-use crate::connection::route::Route;
-use crate::connection::session::{self, End, known};
-use crate::connection::transport::Transport;
-use crate::data_dir::{KnownReplica, NodeRecord};
+use crate::agent::connection::poll;
+use crate::agent::connection::route::Route;
+use crate::agent::connection::session::{self, End, known};
+use crate::agent::connection::transport::Transport;
+use crate::base::status::AgentStatus;
+use crate::base::task::Event;
+use crate::data_dir::{DataDir, KnownReplica, NodeRecord};
 use crate::identity::credentials::Credentials;
 use crate::identity::recover::Outcome;
 use crate::jobs::Jobs;
-use crate::jobs::runner::Event;
-use crate::process::service::AgentStatus;
-use crate::{DataDir, Result};
+use crate::network::Ways;
 
 /// How long running jobs may continue after a stop request.
 pub(crate) const GRACE: Duration = Duration::from_secs(5);
@@ -105,10 +116,10 @@ pub(crate) struct Agent {
     pub(crate) ways: Ways,
     /// The way in use and why the better ones failed. Empty if the agent uses the transport that it prefers.
     pub(crate) fallback: String,
-    pub(crate) link: crate::connection::link::Link,
+    pub(crate) link: crate::agent::connection::link::Link,
     /// The lease manager, if this node is a worker.
     pub(crate) manager: Option<LeaseManager>,
-    pub(crate) registrar: crate::connection::registrar::Registrar,
+    pub(crate) registrar: crate::agent::connection::registrar::Registrar,
     pub(crate) supervisors: crate::mcp::Supervisors,
     pub(crate) facts: crate::facts::Reporter,
 }
@@ -125,8 +136,8 @@ impl Agent {
         if ended.as_ref().is_err_and(|it| it.code == "N0501") {
             // The cluster has cancelled these jobs, and no later agent will pass that on.
             let mut held = self.jobs.held();
-            held.retain(|id| crate::root::has_job(id));
-            futures::future::join_all(held.iter().map(|id| crate::root::client::cancel(id))).await;
+            held.retain(|id| palyra_runner::has_job(id));
+            futures::future::join_all(held.iter().map(|id| crate::runner_client::cancel(id))).await;
         }
         let manager = self.manager.take();
         let leases = async {
@@ -205,7 +216,7 @@ impl Agent {
     }
 
     /// Returns the error to exit with, if `end` is fatal.
-    fn is_final(&mut self, end: &End) -> Option<crate::Error> {
+    fn is_final(&mut self, end: &End) -> Option<palyra_host::error::Error> {
         if matches!(end, End::Superseded(_)) {
             let before = self.superseded_at.replace(Instant::now());
             if before.is_none_or(|at| at.elapsed() > SUPERSEDED_AGAIN) {
@@ -290,7 +301,7 @@ impl Agent {
                 () = sleep_until(until) => return true,
                 // Discard the messages: the job table remembers each job's state and sends it in the next session.
                 Some(event) = self.events.recv() => { self.jobs.event(event); }
-                _ = crate::worker::next(&mut self.manager) => {}
+                _ = crate::roles::worker::next(&mut self.manager) => {}
                 () = self.shutdown.changes() => {}
             }
         }
@@ -322,7 +333,7 @@ impl Agent {
         if let Some(serving) = serving.filter(|_| self.transport.detour_until().is_some()) {
             self.route.prefer(serving);
         }
-        crate::transfers::follow(self);
+        crate::agent::transfers::follow(self);
         if let Some(times) = &attached.certificate {
             self.credentials.told(times);
         }
@@ -475,11 +486,11 @@ impl Agent {
     }
 }
 
-fn no_replica(data: &DataDir) -> crate::Error {
+fn no_replica(data: &DataDir) -> palyra_host::error::Error {
     let path = data.dir().join("identity/node.json");
     let message = format!("{} names no replica", path.display());
-    crate::Error::new(
-        crate::Kind::Precondition,
+    palyra_host::error::Error::new(
+        palyra_host::error::Kind::Precondition,
         "N0104",
         message,
         "pair again: palyra node pair --replace",

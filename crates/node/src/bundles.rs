@@ -11,64 +11,72 @@ pub(crate) mod jobs;
 mod keys;
 pub(crate) mod offer;
 pub(crate) mod services;
+pub(crate) mod stand_in;
 pub(crate) mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use palyra_bundle::{AGENT, Installed, Store, platform};
+use palyra_bundle::{AGENT, Installed, Store, explain, platform};
+use palyra_capability::{Capability, Program};
+use palyra_host::error::{Error, Kind, Result};
+use palyra_runner::services::{label, unit};
 use palyra_worker::config::Config;
-use serde::{Deserialize, Serialize};
 
-use crate::capability::{Action, Capability, Program};
+use crate::base::long;
+use crate::base::pins::Pins;
+use crate::checks::Checks;
 use crate::config::options::Options;
-use crate::data_dir::NodeConfig;
+use crate::config::reload::ReloadHandle;
+use crate::data_dir::{DataDir, NodeConfig};
 use crate::facts::Extra;
-use crate::{DataDir, Error, Kind, Result};
-pub use keys::Keys;
 use offer::Offer;
+
+pub use crate::base::status::BundleStatus;
+pub use keys::Keys;
 pub use offer::reserved;
 pub use palyra_bundle::Error as BundleError;
 
 /// The store's directory in the data directory.
 pub(crate) const DIR: &str = "bundles";
 
-/// An installed bundle.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct BundleStatus {
-    /// The bundle's name.
-    pub name: String,
-    /// The installed version. Empty if the bundle was removed.
-    pub version: String,
-    /// Whether that version is still on trial. `previous` is then the last healthy one.
-    pub on_trial: bool,
-    /// The kept version. Empty if there is none.
-    pub previous: String,
-    /// The highest version that this machine has had.
-    pub highest: String,
-    /// The directory with its files.
-    pub dir: PathBuf,
-    /// The capabilities that it declares. An MCP server appears as `NAME.*`.
-    pub capabilities: Vec<String>,
-    /// The tools that it declares for a worker.
-    pub tools: Vec<String>,
-    /// The units of its services.
-    pub services: Vec<String>,
-    /// Why the agent does not offer it, with the next step. Empty if it does.
-    pub problem: String,
+/// A running job of a `bundle.*` capability.
+pub(crate) type Job = long::Job<Arc<Context>>;
+
+/// The parts of the agent that a change of a bundle needs. Tasks share it through an [`Arc`].
+pub(crate) struct Context {
+    /// The data directory.
+    pub(crate) data: PathBuf,
+    pub(crate) bundles: Bundles,
+    pub(crate) checks: Arc<Checks>,
+    pub(crate) facts: Arc<Extra>,
+    pub(crate) reloads: ReloadHandle,
 }
 
-/// Keeps directories of the store from being deleted while it lives.
-pub(crate) type Pin = Arc<Vec<PathBuf>>;
+impl Context {
+    /// Opens the bundles in the data directory `data`, which the caller has locked.
+    pub(crate) fn open(data: &Path) -> Arc<Context> {
+        let facts = Arc::<Extra>::default();
+        let bundles = Bundles::open(data, Arc::clone(&facts));
+        let checks = Checks::new(data, Arc::clone(&facts), Arc::clone(&bundles.pins));
+        Arc::new(Context {
+            data: data.to_owned(),
+            bundles,
+            checks,
+            facts,
+            reloads: ReloadHandle::default(),
+        })
+    }
+}
 
 /// The running agent's bundles.
 pub(crate) struct Bundles {
     pub(crate) store: Store,
     /// The facts that say which versions are offered, and what is not.
-    pub(crate) facts: Arc<Extra>,
+    facts: Arc<Extra>,
+    pub(crate) pins: Arc<Pins>,
     /// Whether the agent has been asked to stop.
     pub(crate) is_stopping: AtomicBool,
     dir: PathBuf,
@@ -81,9 +89,6 @@ pub(crate) struct Bundles {
 struct Shared {
     /// What the node offers without bundles, as of the last start or reload.
     own: Offer,
-    /// The directory of each MCP server that comes from a bundle.
-    servers: BTreeMap<String, PathBuf>,
-    pins: Vec<Weak<Vec<PathBuf>>>,
     /// The directories from which the worker took its tools at the start.
     tools: Option<Vec<PathBuf>>,
     /// The bundles whose files or units differ from what was installed.
@@ -92,11 +97,12 @@ struct Shared {
 
 impl Bundles {
     /// Opens the store of the data directory `data`, which the caller has locked.
-    pub(crate) fn open(data: &Path) -> Bundles {
+    fn open(data: &Path, facts: Arc<Extra>) -> Bundles {
         let dir = data.join(DIR);
         Bundles {
             store: Store::open(&dir),
-            facts: Arc::default(),
+            facts,
+            pins: Arc::new(Pins::new(dir.clone())),
             is_stopping: AtomicBool::default(),
             dir,
             turn: Arc::default(),
@@ -145,12 +151,15 @@ impl Bundles {
                 Err(error) => bundle.problem = explain(&error),
             }
         }
-        facts.extend(crate::upgrade::bundle_version().map(|it| (palyra_types::facts::bundle(AGENT), it)));
+        facts.extend(
+            crate::base::version::bundle_version().map(|it| (palyra_types::facts::bundle(AGENT), it)),
+        );
         facts.extend(all.iter().filter_map(|it| self.state_fact(&it.name)));
         let mut shared = self.shared();
         let directory =
             |entry: &Capability| Some((entry.name.clone(), entry.mcp_server()?.directory.clone()));
-        shared.servers = added.iter().filter_map(directory).collect();
+        self.pins
+            .set_servers(added.iter().filter_map(directory).collect());
         let has_tools = |bundle: &&BundleStatus| offer.worker.is_some() && !bundle.tools.is_empty();
         let tools = all.iter().filter(has_tools).map(|bundle| bundle.dir.clone());
         shared.tools.get_or_insert_with(|| tools.collect());
@@ -218,34 +227,10 @@ impl Bundles {
         })
     }
 
-    /// Pins the files that a job of this capability may use.
-    pub(crate) fn pin(&self, capability: &Capability) -> Pin {
-        let mut shared = self.shared();
-        let mut paths: Vec<PathBuf> = match &capability.action {
-            Action::Program(program) => program
-                .working_dir
-                .iter()
-                .chain([&program.path])
-                .chain(&program.settings)
-                .cloned()
-                .collect(),
-            Action::McpTool { server, .. } => shared.servers.get(server).cloned().into_iter().collect(),
-            _ => Vec::new(),
-        };
-        paths.retain(|path| path.starts_with(&self.dir));
-        let pin = Arc::new(paths);
-        if !pin.is_empty() {
-            shared.pins.retain(|pin| pin.strong_count() > 0);
-            shared.pins.push(Arc::downgrade(&pin));
-        }
-        pin
-    }
-
     /// Deletes the versions that nothing uses. The caller holds the turn, and has had the store's state offered.
     fn collect(&self) {
         let shared = self.shared();
-        let pinned = shared.pins.iter().filter_map(Weak::upgrade);
-        let mut used: Vec<PathBuf> = pinned.flat_map(|pin| pin.to_vec()).collect();
+        let mut used = self.pins.paths();
         used.extend(shared.tools.iter().flatten().cloned());
         drop(shared);
         for name in names(&self.store) {
@@ -261,11 +246,8 @@ fn names(store: &Store) -> impl Iterator<Item = String> {
 }
 
 fn units(manifest: &palyra_bundle::Manifest) -> Vec<String> {
-    let labels = manifest
-        .services
-        .iter()
-        .map(|it| services::label(&manifest.name, &it.name));
-    labels.map(|label| services::unit(&label)).collect()
+    let labels = manifest.services.iter().map(|it| label(&manifest.name, &it.name));
+    labels.map(|label| unit(&label)).collect()
 }
 
 /// Describes the store without checking signatures or files.
@@ -327,11 +309,6 @@ pub(crate) fn with_tools(mut config: Config, data: &DataDir, keys: &Keys) -> Con
         }
     }
     config
-}
-
-/// Formats an error for a job's result or the agent's status, which have one line for it.
-pub(crate) fn explain(error: &palyra_bundle::Error) -> String {
-    format!("{}: {}; next: {}", error.code, error.message, error.next)
 }
 
 fn to_error(error: palyra_bundle::Error) -> Error {

@@ -6,20 +6,22 @@
 mod damping;
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use palyra_capability::text::plain;
+use palyra_capability::{Action, Capability, Outcome, exec, health, standard_call};
 use palyra_types::facts::{CAUSE, CHECK, Health};
 use palyra_types::limits::CHECK_CAUSE;
-use palyra_worker::output::text::plain;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::capability::{Action, Capability, health, standard_call};
-use crate::jobs::exec;
-use crate::jobs::runner::{Outcome, Runner};
-use crate::{DataDir, root};
+use crate::base::pins::Pins;
+use crate::data_dir::DataDir;
+use crate::facts::Extra;
+use crate::runner_client;
 use damping::{Damper, Reading};
 
 /// The file in the data directory with the reported states.
@@ -28,8 +30,10 @@ const STORED: &str = "run/checks.json";
 const REFRESH_WAIT: Duration = Duration::from_secs(20);
 
 /// The running checks and their reported states, both by name.
-#[derive(Default)]
 pub(crate) struct Checks {
+    data: PathBuf,
+    facts: Arc<Extra>,
+    pins: Arc<Pins>,
     running: Mutex<BTreeMap<String, Running>>,
     /// `None` until the stored states have been read.
     states: Mutex<Option<BTreeMap<String, Reading>>>,
@@ -53,21 +57,32 @@ fn is_shipped(it: &Capability) -> bool {
 }
 
 impl Checks {
+    /// Starts without checks, for the agent in the data directory `data`.
+    pub(crate) fn new(data: &Path, facts: Arc<Extra>, pins: Arc<Pins>) -> Arc<Checks> {
+        Arc::new(Checks {
+            data: data.to_owned(),
+            facts,
+            pins,
+            running: Mutex::default(),
+            states: Mutex::default(),
+        })
+    }
+
     fn running(&self) -> MutexGuard<'_, BTreeMap<String, Running>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Replaces the definitions. An unchanged check keeps running. While the files have a `fault`, a check that is
-    /// missing may be its victim, and so becomes `unknown`.
-    pub(crate) fn set(runner: &Arc<Runner>, checks: Vec<Capability>, fault: Option<&str>) {
-        let (on_trial, mut running) = (runner.bundles.checks_on_trial(), runner.checks.running());
+    /// missing may be its victim, and so becomes `unknown`. Only [`Checks::probe`] runs those `on_trial`.
+    pub(crate) fn set(self: &Arc<Self>, checks: Vec<Capability>, on_trial: &[String], fault: Option<&str>) {
+        let mut running = self.running();
         running.retain(|name, it| checks.contains(&it.check) && it.is_on_trial == on_trial.contains(name));
         for check in checks {
             running.entry(name_of(&check).to_owned()).or_insert_with(|| {
                 let (mut task, (requests, asked)) = (JoinSet::new(), mpsc::channel(4));
                 let is_on_trial = on_trial.iter().any(|it| it == name_of(&check));
                 if !is_on_trial {
-                    task.spawn(repeat(Arc::downgrade(runner), check.clone(), asked));
+                    task.spawn(repeat(Arc::downgrade(self), check.clone(), asked));
                 }
                 Running {
                     check,
@@ -77,7 +92,7 @@ impl Checks {
                 }
             });
         }
-        change(runner, |states| {
+        change(self, |states| {
             states.retain(|name, _| running.contains_key(name) || fault.is_some());
             for (_, lost) in states.iter_mut().filter(|(name, _)| !running.contains_key(*name)) {
                 *lost = Reading {
@@ -89,10 +104,10 @@ impl Checks {
     }
 
     /// Runs a check of a version that is on trial. Only the exit code 0 passes; the error is the cause.
-    pub(crate) async fn probe(runner: &Runner, name: &str) -> Result<(), String> {
-        let check = runner.checks.running().get(name).map(|it| it.check.clone());
+    pub(crate) async fn probe(&self, name: &str) -> Result<(), String> {
+        let check = self.running().get(name).map(|it| it.check.clone());
         let reading = measure(
-            runner,
+            self,
             &check.ok_or("the agent does not offer it; see `palyra node bundles`")?,
         )
         .await;
@@ -101,7 +116,7 @@ impl Checks {
 
     /// Runs the shipped checks after a job that may have changed packages, and reports their results. The
     /// operator's next command can then select the machines that need a reboot.
-    pub(crate) async fn refresh(runner: &Runner, job: &Outcome) {
+    pub(crate) async fn refresh(&self, job: &Outcome) {
         if *job == Outcome::Detached {
             return;
         }
@@ -109,20 +124,16 @@ impl Checks {
             let (done, finished) = oneshot::channel();
             (is_shipped(&it.check) && it.requests.try_send(done).is_ok()).then_some(finished)
         };
-        let asked = Vec::from_iter(runner.checks.running().values().filter_map(ask));
+        let asked = Vec::from_iter(self.running().values().filter_map(ask));
         drop(timeout(REFRESH_WAIT, futures::future::join_all(asked)).await);
-        runner.bundles.facts.sent().await;
+        self.facts.sent().await;
     }
 }
 
 /// Edits the reported states, and stores and reports a change. Blocks on the disk.
-fn change<T>(runner: &Runner, edit: impl FnOnce(&mut BTreeMap<String, Reading>) -> T) -> T {
-    let data = || DataDir::open(&runner.data);
-    let mut states = runner
-        .checks
-        .states
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
+fn change<T>(checks: &Checks, edit: impl FnOnce(&mut BTreeMap<String, Reading>) -> T) -> T {
+    let data = || DataDir::open(&checks.data);
+    let mut states = checks.states.lock().unwrap_or_else(PoisonError::into_inner);
     let stored = || {
         data()
             .and_then(|it| it.read_json(STORED))
@@ -139,8 +150,7 @@ fn change<T>(runner: &Runner, edit: impl FnOnce(&mut BTreeMap<String, Reading>) 
             (format!("{CAUSE}{name}"), it.cause.clone()),
         ]
     });
-    runner
-        .bundles
+    checks
         .facts
         .set_checks(facts.filter(|(_, value)| !value.is_empty()).collect());
     if before != *states
@@ -151,15 +161,15 @@ fn change<T>(runner: &Runner, edit: impl FnOnce(&mut BTreeMap<String, Reading>) 
     edited
 }
 
-async fn repeat(runner: Weak<Runner>, check: Capability, mut asked: mpsc::Receiver<oneshot::Sender<()>>) {
+async fn repeat(checks: Weak<Checks>, check: Capability, mut asked: mpsc::Receiver<oneshot::Sender<()>>) {
     let (mut damper, mut request) = (Damper::new(is_shipped(&check)), None);
-    while let Some(runner) = runner.upgrade() {
+    while let Some(checks) = checks.upgrade() {
         let (begun, name) = (Instant::now(), name_of(&check).to_owned());
-        let reading = measure(&runner, &check).await;
+        let reading = measure(&checks, &check).await;
         let step = move || {
             // A reload may have removed the check meanwhile.
-            let running = runner.checks.running();
-            change(&runner, |states| {
+            let running = checks.running();
+            change(&checks, |states| {
                 let is_news = damper.admits(states.get(&name), &reading, request.is_some(), begun);
                 if is_news && running.contains_key(&name) {
                     tracing::info!(
@@ -185,13 +195,13 @@ async fn repeat(runner: Weak<Runner>, check: Capability, mut asked: mpsc::Receiv
 }
 
 /// Runs a check once. A program that cannot run, or that takes too long, is `unknown`.
-async fn measure(runner: &Runner, check: &Capability) -> Reading {
-    let _pin = runner.bundles.pin(check);
+async fn measure(checks: &Checks, check: &Capability) -> Reading {
+    let _pin = checks.pins.pin(check);
     let outcome = match &check.action {
-        _ if check.user.is_some() => root::client::check(check).await,
+        _ if check.user.is_some() => runner_client::check(check).await,
         Action::Program(program) => {
             exec::run(
-                exec::Run::of(check, program, &runner.data),
+                exec::Run::of(check, program, &checks.data),
                 &mut watch::channel(None).1,
                 drop,
             )

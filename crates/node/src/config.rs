@@ -1,5 +1,9 @@
-//! The agent's configuration: command-line options, merged with `node.toml` and validated.
+//! The agent's configuration: its options, the unit that may hold them, and the handle for reloads.
 
 pub(crate) mod lost_after;
 pub(crate) mod options;
-pub(crate) mod setup;
+pub(crate) mod reload;
+pub(crate) mod run;
+#[cfg(target_os = "linux")]
+pub(crate) mod systemd;
+pub(crate) mod transport;

@@ -25,20 +25,21 @@
 //! Invariants: files are replaced atomically and durably; secrets are readable only by their owner from the moment they
 //! exist; a directory without the marker is adopted only if it is empty.
 
+pub(crate) mod installed;
+pub(crate) mod lock;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use palyra_client::context::read_text;
+use palyra_host::error::{Error, Kind, Result};
 use palyra_pki::Credential;
 use palyra_worker::files::{make_dir, sync_parent, write_atomic};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Kind, Result, sys};
-
-#[cfg(test)]
-mod golden;
+use crate::base::sys;
 
 const MARK: &str = "PALYRA-NODE";
 const FORM: &str = "palyra node data folder, form 1\n";
@@ -267,8 +268,8 @@ impl DataDir {
         for file in &mut config.capabilities {
             *file = self.dir.join(&*file);
         }
-        if crate::root::Settings::of(&self.dir).is_some() {
-            config.capabilities = crate::root::with_definitions(config.capabilities);
+        if palyra_runner::Settings::of(&self.dir).is_some() {
+            config.capabilities = palyra_runner::with_definitions(config.capabilities);
         }
         Ok(config)
     }

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use crate::connection::session::CALL;
+use crate::base::CALL;
 use crate::mcp::Servers;
 
 /// The time between two readings of the facts.

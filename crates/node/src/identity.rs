@@ -2,6 +2,10 @@
 
 pub(crate) mod credentials;
 mod enrol;
+#[cfg(test)]
+pub(crate) mod fake;
+#[cfg(test)]
+mod golden;
 mod key;
 pub mod pair;
 pub(crate) mod recover;

@@ -6,20 +6,20 @@
 //! entries, so it always fits in an Attach message.
 
 pub(crate) mod builtin;
-pub(crate) mod exec;
+pub(crate) mod executor;
 pub(crate) mod files;
 pub(crate) mod ledger;
-pub(crate) mod long;
-pub mod mediation;
+pub(crate) mod mediation;
 pub(crate) mod open_url;
 pub(crate) mod reboot;
-pub(crate) mod runner;
+pub(crate) mod review;
 pub(crate) mod slots;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use palyra_capability::{Effect, Outcome, Stop, StoredResult, deadline_in};
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
 use palyra_worker::output::Output;
@@ -27,10 +27,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::capability::Effect;
-use crate::process::service::AgentStatus;
-use ledger::{Ledger, MAX_HELD, StoredResult};
-use runner::{Event, Outcome, Runner, Stop, Task, deadline_in};
+use crate::base::status::AgentStatus;
+use crate::base::task::{Event, Task};
+use crate::jobs::executor::Executor;
+use crate::jobs::ledger::{Ledger, MAX_HELD};
 
 /// The timeout after which an unanswered result is resent.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
@@ -113,7 +113,7 @@ impl Running {
 
 /// The jobs that this node holds.
 pub(crate) struct Jobs {
-    pub(crate) runner: Arc<Runner>,
+    pub(crate) executor: Arc<Executor>,
     ledger: Arc<Mutex<Ledger>>,
     held: BTreeMap<String, State>,
     tasks: JoinSet<()>,
@@ -125,7 +125,7 @@ pub(crate) struct Jobs {
 
 impl Jobs {
     /// Creates the table with the unaccepted results from the ledger.
-    pub(crate) fn new(runner: Arc<Runner>, ledger: Arc<Mutex<Ledger>>) -> Self {
+    pub(crate) fn new(executor: Arc<Executor>, ledger: Arc<Mutex<Ledger>>) -> Self {
         let owed = ledger.lock().unwrap_or_else(PoisonError::into_inner).results();
         let finished = |result: Arc<StoredResult>| {
             (
@@ -138,7 +138,7 @@ impl Jobs {
         };
         let held = owed.into_iter().map(finished).collect();
         Self {
-            runner,
+            executor,
             ledger,
             held,
             tasks: JoinSet::new(),
@@ -218,7 +218,8 @@ impl Jobs {
                 .collect();
         }
         let (task, stopped) = self.hold(assignment);
-        self.tasks.spawn(Arc::clone(&self.runner).perform(task, stopped));
+        self.tasks
+            .spawn(Arc::clone(&self.executor).perform(task, stopped));
         vec![ack]
     }
 
@@ -238,7 +239,7 @@ impl Jobs {
                 ..Default::default()
             });
             self.tasks
-                .spawn(Arc::clone(&self.runner).resume(task, reboots, stopped));
+                .spawn(Arc::clone(&self.executor).resume(task, reboots, stopped));
         }
     }
 
@@ -246,7 +247,7 @@ impl Jobs {
     fn hold(&mut self, assignment: wire::Assignment) -> (Task, watch::Receiver<Option<Stop>>) {
         let (id, input) = (assignment.dispatch_id, assignment.payload.len());
         let (stop, stopped) = watch::channel(None);
-        let output = self.runner.output(&id);
+        let output = self.executor.output(&id);
         let task = Task {
             attempt: assignment.attempt,
             output: Arc::clone(&output),
@@ -301,7 +302,7 @@ impl Jobs {
     }
 
     fn refuse(&self, capability: &str, input: usize) -> Option<Outcome> {
-        if !self.runner.offers(capability) {
+        if !self.executor.offers(capability) {
             let message = format!("this node has no capability {capability}");
             return Some(Outcome::rejected("unknown_capability", message));
         }
@@ -512,7 +513,7 @@ fn report(result: &StoredResult, epoch: u64) -> Body {
         error_message: result.error_message.clone(),
         log_tail: result.log_tail.clone().into_bytes().into(),
         attempt: result.attempt,
-        files: result.files.as_ref().map(files::Sent::to_wire),
+        files: result.files.as_ref().map(files::to_wire),
     })
 }
 
@@ -532,7 +533,7 @@ fn mediation(id: &str, epoch: u64, asked: Option<(&str, &str)>) -> Body {
 
 /// Returns the host name, or an empty string if it cannot be read.
 fn host_name() -> String {
-    let name = crate::sys::host_name();
+    let name = crate::base::sys::host_name();
     name.chars().filter(|c| !c.is_control()).take(HOST_MAX).collect()
 }
 

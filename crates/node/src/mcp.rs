@@ -2,7 +2,7 @@
 //! and each tool that the entry selects is the capability `SERVER.TOOL`.
 //!
 //! `Servers` holds the state of all servers and the capabilities that follow from it. One supervisor per server updates
-//! it. The job runner and the registration read it. [`inspect()`] starts the servers without an agent.
+//! it. The executor and the registration read it. [`inspect()`] starts the servers without an agent.
 //!
 //! Invariants: only a job for one of its tools ever waits for a server; after a reload, a replaced server finishes its
 //! calls and exits before its successor starts.
@@ -20,18 +20,19 @@ mod tools;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use palyra_capability::{Capability, McpServer};
 use palyra_proto::node::v1 as wire;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::DataDir;
-use crate::capability::{Capability, McpServer};
-use crate::process::service::AgentStatus;
+use crate::base::status::AgentStatus;
+use crate::data_dir::DataDir;
 use peer::Peer;
 use supervise::{STABLE, Supervisor, tools_file};
 use tools::Tool;
+
+pub use crate::base::status::ServerStatus;
 
 pub(crate) use call::Call;
 pub use inspect::{Inspected, inspect};
@@ -39,23 +40,6 @@ pub use inspect::{Inspected, inspect};
 /// A server counts as failing after this many failures without a stable run between them.
 const FAILING: u32 = 3;
 const NO_TOOLS: &str = "no tool is offered, because `tools` is empty; list the tools to offer there";
-
-/// The state of one server, as `palyra node status` and `system.health` show it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServerStatus {
-    /// The server's name in the capability file.
-    pub name: String,
-    /// `starting`, `running`, or `down` while it waits for its next start.
-    pub state: String,
-    /// The number of tools that are offered.
-    pub tools: usize,
-    /// How often the server has failed since the agent started.
-    pub failures: u64,
-    /// The cause of the last failure. Empty if there was none.
-    pub last_failure: String,
-    /// Selected tools that are not offered, and schemas that were shortened.
-    pub warnings: Vec<String>,
-}
 
 /// A server's configuration.
 struct Server {

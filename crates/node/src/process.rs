@@ -1,7 +1,10 @@
 //! The agent as a process: running it, starting it in the background or under systemd, and its control socket.
 
-pub(crate) mod installed;
-pub(crate) mod lock;
+pub(crate) mod boot;
+mod control;
+#[cfg(target_os = "linux")]
+pub mod manage;
+pub mod mediation;
 pub(crate) mod reload;
 pub(crate) mod restart;
 pub mod run;
@@ -11,3 +14,5 @@ pub(crate) mod socket;
 pub(crate) mod systemd;
 #[cfg(target_os = "linux")]
 pub(crate) mod unit;
+#[cfg(all(test, windows))]
+mod windows_tests;

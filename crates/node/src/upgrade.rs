@@ -22,20 +22,22 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use palyra_bundle::{AGENT, Failure, Version};
+use palyra_capability::{
+    self as capability, Action, Builtin, Capability, Outcome, Stop, UPGRADE, parse_duration,
+};
+use palyra_host::error::{Error, Kind, Result};
 use palyra_proto::node::v1::Assignment;
 use serde_json::{Value, json};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::bundles::Keys;
+use crate::base::status::AgentStatus;
+use crate::base::task::{Event, Task};
+use crate::base::{long, sys};
 use crate::bundles::fetch::blocking;
-use crate::capability::{self, Action, Builtin, Capability, UPGRADE, parse_duration};
-use crate::data_dir::NodeConfig;
-use crate::jobs::Jobs;
-use crate::jobs::long::{self, Job};
-use crate::jobs::runner::{Event, Outcome, Runner, Stop, Task};
-use crate::process::service::AgentStatus;
-use crate::{DataDir, Error, Kind, Result, RunConfig, root, sys};
+use crate::bundles::{Context, Keys};
+use crate::config::run::RunConfig;
+use crate::data_dir::{DataDir, NodeConfig};
 use launcher::{LAST_JOBS, THIS};
 use record::{Record, Stage, Trial, Verdict};
 
@@ -53,23 +55,34 @@ const INPUT: &str = concat!(
 );
 
 /// Connects the job to the agent's process.
-#[derive(Default)]
 pub(crate) struct Upgrades {
+    machine: Arc<Context>,
+    status: watch::Receiver<AgentStatus>,
+    events: mpsc::UnboundedSender<Event>,
     /// Asks the agent to stop, and to call [`launcher::hand_over`].
     pub(crate) handover: Notify,
     /// Why this node cannot be upgraded.
     refusal: OnceLock<&'static str>,
 }
 
-/// The version of the running agent.
-pub(crate) fn version() -> String {
-    THIS.version.to_string()
+impl Upgrades {
+    pub(crate) fn new(
+        machine: Arc<Context>,
+        status: watch::Receiver<AgentStatus>,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Arc<Upgrades> {
+        Arc::new(Upgrades {
+            machine,
+            status,
+            events,
+            handover: Notify::new(),
+            refusal: OnceLock::new(),
+        })
+    }
 }
 
-/// The running version, unless it is that of the installed program.
-pub(crate) fn bundle_version() -> Option<String> {
-    (THIS.version != THIS.installed).then(version)
-}
+/// A running job of [`UPGRADE`].
+type Job = long::Job<Arc<Upgrades>>;
 
 /// Whether this agent is on trial, as the child of a launcher that holds the data directory's lock.
 pub(crate) fn is_child() -> bool {
@@ -118,21 +131,26 @@ fn refusal(data: &DataDir, config: &RunConfig) -> Option<&'static str> {
     }
 }
 
-/// Takes over the job of an upgrade that an earlier process began. Call it before the first session.
-pub(crate) fn resume(data: &DataDir, config: &RunConfig, runner: &Runner, jobs: &mut Jobs) {
+/// Returns the job of an upgrade that an earlier process began, which the caller assigns before the first session.
+/// `offered` is the node's capability with the name [`UPGRADE`].
+pub(crate) fn resume(
+    data: &DataDir,
+    config: &RunConfig,
+    upgrades: &Upgrades,
+    offered: Option<&Capability>,
+) -> Option<Assignment> {
     if let Some(why) = refusal(data, config) {
-        let _ = runner.upgrades.refusal.set(why);
+        let _ = upgrades.refusal.set(why);
     }
     // The owner's own program may have this name.
-    let offered = runner.slots.get(UPGRADE);
-    if offered.is_none_or(|slot| slot.capability.action != Action::Builtin(Builtin::AgentUpgrade)) {
-        return;
+    if offered.is_none_or(|capability| capability.action != Action::Builtin(Builtin::AgentUpgrade)) {
+        return None;
     }
     // The launcher has logged a record that cannot be read.
     let record = Record::read(data).unwrap_or_default();
-    if record.trial.is_none() && !root::has_agent(&THIS.version) {
+    if record.trial.is_none() && !palyra_runner::has_agent(&THIS.version) {
         // The owner may have installed the runner after an upgrade.
-        let (data, keys) = (data.clone(), runner.bundles.keys());
+        let (data, keys) = (data.clone(), upgrades.machine.bundles.keys());
         tokio::task::spawn_blocking(move || {
             if let Err(error) = prepare::upgrade_runner(&data, &keys) {
                 tracing::warn!("the root runner keeps its version: {}", error.message);
@@ -140,26 +158,25 @@ pub(crate) fn resume(data: &DataDir, config: &RunConfig, runner: &Runner, jobs: 
         });
     }
     let unreported = record.last.filter(|last| !last.is_reported).map(|last| last.job);
-    if let Some(job) = record.trial.map(|trial| trial.job).or(unreported) {
-        // The cluster enforces the real deadline.
-        jobs.assign(Assignment {
-            dispatch_id: job,
-            capability: UPGRADE.to_owned(),
-            effect: capability::Effect::Idempotent.as_str().to_owned(),
-            remaining_ms: u64::MAX,
-            ..Assignment::default()
-        });
-    }
+    let job = record.trial.map(|trial| trial.job).or(unreported)?;
+    // The cluster enforces the real deadline.
+    Some(Assignment {
+        dispatch_id: job,
+        capability: UPGRADE.to_owned(),
+        effect: capability::Effect::Idempotent.as_str().to_owned(),
+        remaining_ms: u64::MAX,
+        ..Assignment::default()
+    })
 }
 
 /// Runs this process's part of an `agent.upgrade` job.
 pub(crate) async fn perform(
-    runner: &Arc<Runner>,
+    upgrades: &Arc<Upgrades>,
     task: &Task,
     capability: &Capability,
     stop: &mut watch::Receiver<Option<Stop>>,
 ) -> Outcome {
-    let found = DataDir::open(&runner.data).and_then(|data| Ok((Record::read(&data)?, data)));
+    let found = DataDir::open(&upgrades.machine.data).and_then(|data| Ok((Record::read(&data)?, data)));
     let (mut record, data) = match found {
         Ok(found) => found,
         Err(error) => return failed(error),
@@ -167,14 +184,14 @@ pub(crate) async fn perform(
     let own = data.clone();
     let outcome = match record.trial.clone().filter(|trial| trial.job == task.id) {
         Some(trial) if trial.version == THIS.version => {
-            let outcome = long::run(runner, task, capability, stop, |job| {
+            let outcome = long::run(upgrades, task, capability, stop, |job| {
                 prove(job, own, trial).boxed()
             })
             .await;
             go_back_after(outcome, &data)
         }
         None if record.last.as_ref().is_none_or(|last| last.job != task.id) => {
-            long::run(runner, task, capability, stop, |job| {
+            long::run(upgrades, task, capability, stop, |job| {
                 prepare::run(job, own).boxed()
             })
             .await
@@ -192,8 +209,8 @@ pub(crate) async fn perform(
     };
     // As during a reboot, the job stays open without a result, and does not delay the agent's stop.
     if outcome == Outcome::Detached {
-        let _ = runner.events.send(Event::Detached(task.id.clone()));
-        runner.upgrades.handover.notify_one();
+        let _ = upgrades.events.send(Event::Detached(task.id.clone()));
+        upgrades.handover.notify_one();
     }
     outcome
 }
@@ -223,7 +240,7 @@ async fn prove(job: Job, data: DataDir, trial: Trial) -> std::result::Result<Val
             let reason = format!("did not connect within {limit:?} at its second start");
             return Err(Outcome::failed("not_connected", reason));
         }
-        let (own, keys) = (data.clone(), job.runner.bundles.keys());
+        let (own, keys) = (data.clone(), job.context.machine.bundles.keys());
         let refused = |error: palyra_bundle::Error| error.at("was refused by the root runner");
         blocking(move || prepare::upgrade_runner(&own, &keys).map_err(refused)).await?;
         return report(
@@ -250,7 +267,7 @@ async fn prove(job: Job, data: DataDir, trial: Trial) -> std::result::Result<Val
 
 /// Checks that this version can start what the old one could, and runs the owner's program.
 async fn check(job: &Job, data: &DataDir, trial: &Trial) -> std::result::Result<(), String> {
-    let now = obstacles(&job.runner.status.borrow());
+    let now = obstacles(&job.context.status.borrow());
     if let Some((name, why)) = now.iter().find(|(name, _)| !trial.obstacles.contains(name)) {
         // An agent of release 0.3 begins a trial without checking its files, and exits if they have a fault.
         let record = Record::read(data).map_err(|error| error.message)?;
@@ -292,7 +309,7 @@ fn obstacles(status: &AgentStatus) -> Vec<(String, String)> {
 
 /// Waits for a state of the agent.
 async fn until(job: &Job, is_reached: impl FnMut(&AgentStatus) -> bool) {
-    let mut status = job.runner.status.clone();
+    let mut status = job.context.status.clone();
     if status.wait_for(is_reached).await.is_err() {
         // The agent has stopped, which also stops this job.
         std::future::pending::<()>().await;

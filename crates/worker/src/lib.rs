@@ -6,7 +6,7 @@
 //!
 //! [`open`] returns the [`LeaseManager`]. The agent in `palyra-node` owns the session and passes the worker's messages
 //! in and out. The [`warden`] is a watchdog process that enforces one lease's deadline. The agent also uses this
-//! crate's [`Error`], [`files`] and [`output`].
+//! crate's [`files`] and [`output`].
 //!
 //! Invariants: a tool starts only after the control plane has confirmed a renewal sent after the offer; the files that
 //! run are the attested ones, byte for byte; a lease's processes are dead before the lease can be reassigned, even if
@@ -20,9 +20,7 @@
 pub mod files;
 pub mod output;
 
-mod error;
-
-pub use error::{Error, Kind, Result};
+pub use palyra_host::error::{Error, Kind, Result};
 
 #[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 pub mod builtin;

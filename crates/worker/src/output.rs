@@ -4,22 +4,12 @@
 //! Invariants: memory is bounded whatever the program writes; lines are numbered from 1, so readers can detect dropped
 //! lines; at most one notification is pending.
 
-pub mod text;
-
-use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use palyra_capability::log::Lines;
+pub use palyra_capability::text;
 use palyra_proto::node::v1 as wire;
-use palyra_types::limits::LOG_TAIL;
 
-/// The prefix of a progress line.
-const PROGRESS: &str = "::progress ";
-/// The longest line, in bytes; a longer one is cut.
-const LINE_MAX: usize = 1024;
-/// The maximum total size of the buffered log lines, in bytes.
-const KEPT: usize = 32 * 1024;
-/// The maximum number of buffered log lines. It is needed because the byte limit does not count empty lines.
-const KEPT_LINES: usize = 4096;
 /// The maximum number of log lines, and of bytes, in one message.
 const BATCH_LINES: usize = 128;
 const BATCH_BYTES: usize = 16 * 1024;
@@ -35,46 +25,28 @@ pub struct Output {
 
 #[derive(Default)]
 struct Buffer {
-    lines: VecDeque<String>,
-    bytes: usize,
-    /// The number of lines dropped from the front of the buffer.
-    gone: u64,
+    log: Lines,
     /// The number of the last line that was sent.
     sent: u64,
     progress: Option<(Option<u32>, String)>,
     progress_sent: bool,
-    /// The current, unterminated line.
-    open: Vec<u8>,
     /// Whether a notification is pending.
     told: bool,
 }
 
 impl Buffer {
     fn last(&self) -> u64 {
-        self.gone + self.lines.len() as u64
+        self.log.dropped() + self.log.kept().len() as u64
     }
 
     fn has_news(&self) -> bool {
         self.sent < self.last() || (self.progress.is_some() && !self.progress_sent)
     }
 
-    fn close_line(&mut self) {
-        let bytes = std::mem::take(&mut self.open);
-        let text = String::from_utf8_lossy(&bytes);
-        let text = text.trim_end_matches('\r');
-        if let Some(progress) = text.strip_prefix(PROGRESS) {
-            self.progress = Some(parse_progress(progress));
+    fn note_progress(&mut self, line: Option<String>) {
+        if let Some(line) = line {
+            self.progress = Some(parse_progress(&line));
             self.progress_sent = false;
-            return;
-        }
-        self.bytes += text.len();
-        self.lines.push_back(text.to_owned());
-        while self.bytes > KEPT || self.lines.len() > KEPT_LINES {
-            let Some(line) = self.lines.pop_front() else {
-                return;
-            };
-            self.bytes -= line.len();
-            self.gone += 1;
         }
     }
 }
@@ -106,14 +78,8 @@ impl Output {
     /// Appends a chunk of stderr.
     pub fn write(&self, piece: &[u8]) {
         let mut buffer = self.lock();
-        for byte in piece {
-            match byte {
-                b'\n' => buffer.close_line(),
-                // The rest of a line that is too long is dropped.
-                byte if buffer.open.len() < LINE_MAX => buffer.open.push(*byte),
-                _ => {}
-            }
-        }
+        let progress = buffer.log.write(piece);
+        buffer.note_progress(progress);
         if buffer.has_news() && !buffer.told {
             buffer.told = true;
             (self.notify)(self.id.clone());
@@ -137,15 +103,16 @@ impl Output {
         let mut buffer = self.lock();
         let progress = buffer.progress.clone().filter(|_| !buffer.progress_sent);
         buffer.progress_sent = true;
-        buffer.sent = buffer.sent.max(buffer.gone);
-        let skip = usize::try_from(buffer.sent - buffer.gone).unwrap_or(usize::MAX);
+        buffer.sent = buffer.sent.max(buffer.log.dropped());
+        let skip = usize::try_from(buffer.sent - buffer.log.dropped()).unwrap_or(usize::MAX);
         let mut bytes = 0;
         let fits = |line: &&String| {
             bytes += line.len();
             bytes <= BATCH_BYTES
         };
         let lines: Vec<String> = buffer
-            .lines
+            .log
+            .kept()
             .iter()
             .skip(skip)
             .take(BATCH_LINES)
@@ -175,7 +142,7 @@ impl Output {
     pub fn rewind(&self) -> bool {
         let mut buffer = self.lock();
         let mut bytes = 0;
-        let newest = buffer.lines.iter().rev().take_while(|line| {
+        let newest = buffer.log.kept().iter().rev().take_while(|line| {
             bytes += line.len();
             bytes <= AGAIN
         });
@@ -189,23 +156,18 @@ impl Output {
     /// Returns the last lines, to store with the result.
     pub fn tail(&self) -> String {
         let mut buffer = self.lock();
-        if !buffer.open.is_empty() {
-            buffer.close_line();
-        }
-        let mut bytes = 0;
-        let newest = buffer.lines.iter().rev().take_while(|line| {
-            bytes += line.len() + 1;
-            bytes <= LOG_TAIL
-        });
-        let mut lines: Vec<&str> = newest.map(String::as_str).collect();
-        lines.reverse();
-        lines.join("\n")
+        let progress = buffer.log.flush();
+        buffer.note_progress(progress);
+        buffer.log.tail()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
+
+    use palyra_capability::log::{KEPT, KEPT_LINES, LINE_MAX};
+    use palyra_types::limits::LOG_TAIL;
 
     use super::*;
 
@@ -263,7 +225,7 @@ mod tests {
         for _ in 0..3 * KEPT_LINES {
             output.write(b"\n");
         }
-        assert_eq!(output.lock().lines.len(), KEPT_LINES);
+        assert_eq!(output.lock().log.kept().len(), KEPT_LINES);
         assert_eq!(output.take().0.unwrap().first, 2 * KEPT_LINES as u64 + 1);
     }
 

@@ -1,10 +1,11 @@
 //! `manage`: installs the root runner and the standard capabilities on this machine.
 
 use clap::Args;
-use palyra_node::root::{DEFINITIONS, manage};
+use palyra_node::manage;
 use palyra_node::service::StartConfig;
 use palyra_output::failure::Result;
 use palyra_output::{note, table};
+use palyra_runner::DEFINITIONS;
 
 use super::{DataDir, START_WAIT};
 use crate::Global;

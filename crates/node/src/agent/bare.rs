@@ -2,23 +2,25 @@
 
 use std::sync::{Arc, Mutex};
 
+use palyra_capability::Capability;
+use palyra_host::error::Result;
 use palyra_proto::node::v1::RegisterRequest;
 use tokio::sync::{mpsc, watch};
 
 use super::{Agent, Shutdown};
-use crate::capability::Capability;
-use crate::connection::link::Link;
-use crate::connection::network::Ways;
-use crate::connection::registrar::Registrar;
-use crate::connection::route::Route;
-use crate::connection::transport::Transport;
-use crate::data_dir::{KnownReplica, NodeRecord};
+use crate::agent::connection::link::Link;
+use crate::agent::connection::registrar::Registrar;
+use crate::agent::connection::route::Route;
+use crate::agent::connection::transport::Transport;
+use crate::base::status::AgentStatus;
+use crate::data_dir::{DataDir, KnownReplica, NodeRecord};
 use crate::facts::Reporter;
 use crate::identity::credentials::Credentials;
-use crate::jobs::{Jobs, ledger::Ledger, runner::Runner};
+use crate::jobs::Jobs;
+use crate::jobs::executor::Executor;
+use crate::jobs::ledger::Ledger;
 use crate::mcp::Supervisors;
-use crate::service::AgentStatus;
-use crate::{DataDir, Result};
+use crate::network::Ways;
 
 impl Agent {
     /// Returns an agent that is not running yet, and the channel that stops it.
@@ -34,7 +36,7 @@ impl Agent {
         let (sender, events) = mpsc::unbounded_channel();
         let (kept, dir) = (Arc::clone(&ledger), data.dir().to_path_buf());
         let (servers, prompts) = (Arc::default(), Arc::default());
-        let runner = Runner::new(capabilities, servers, kept, prompts, dir, watched, sender);
+        let executor = Executor::new(capabilities, servers, kept, prompts, dir, watched, sender);
         let (stop, stopped) = watch::channel(false);
         let agent = Agent {
             registration: RegisterRequest {
@@ -49,10 +51,10 @@ impl Agent {
             },
             device_id,
             registered: false,
-            facts: Reporter::new(Arc::clone(&runner.bundles.facts)),
+            facts: Reporter::new(Arc::clone(&executor.machine.facts)),
             registrar: Registrar::default(),
             supervisors: Supervisors::default(),
-            jobs: Jobs::new(runner, ledger),
+            jobs: Jobs::new(executor, ledger),
             events,
             credentials,
             route: Route::new(replicas.to_vec()),

@@ -10,10 +10,10 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::Agent;
-use crate::connection::network;
-use crate::connection::session::{End, register};
-use crate::connection::transport::{self, Dialled, Way};
+use crate::agent::connection::session::{End, register};
+use crate::agent::connection::transport::{self, Dialled, Way};
 use crate::data_dir::KnownReplica;
+use crate::network;
 
 /// The error code for a server whose certificate does not chain to a trusted root CA.
 const UNKNOWN_ROOT: &str = "N0901";

@@ -1,5 +1,6 @@
 //! Tests the agent's sessions against in-process fake replicas.
 
+use palyra_capability as capability;
 use palyra_pki::deferral::{Cause, Deferral};
 use palyra_proto::node::v1::node_message::Body;
 use palyra_proto::node::v1::server_message::Body as Said;
@@ -7,9 +8,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::*;
-use crate::capability;
-use crate::testing::Fifo;
-use crate::testing::fake::{Replica, SOON, refusal};
+use crate::base::testing::Fifo;
+use crate::identity::fake::{Replica, SOON, refusal};
 
 struct Node {
     running: JoinHandle<Result<()>>,
@@ -24,7 +24,8 @@ impl Node {
         let data = DataDir::create(&dir.path().join("home")).unwrap();
         let file = dir.path().join("caps.toml");
         std::fs::write(&file, capabilities).unwrap();
-        let (agent, stop, status) = crate::testing::agent(data, replicas, capability::load(&[file]).unwrap());
+        let (agent, stop, status) =
+            crate::agent::testing::agent(data, replicas, capability::load(&[file]).unwrap());
         Self {
             running: tokio::spawn(agent.run()),
             stop,
@@ -174,7 +175,7 @@ async fn node_leaves_its_replica_only_for_one_that_it_has_reached() {
 async fn node_with_a_job_follows_only_the_start_of_a_deferral() {
     let (dir, replica) = (tempfile::tempdir().unwrap(), Replica::start().await);
     let data = DataDir::create(&dir.path().join("home")).unwrap();
-    let (mut agent, ..) = crate::testing::agent(data, &[replica.known(1)], capability::builtins());
+    let (mut agent, ..) = crate::agent::testing::agent(data, &[replica.known(1)], capability::builtins());
     let pause = |agent: &mut Agent| {
         agent.defer(Deferral {
             cause: Cause::Busy,
@@ -380,6 +381,6 @@ async fn stopping_agent_does_not_wait_for_a_hung_replica() {
     assert!(matches!(session.hear().await, Body::Attach(_)));
     node.stop.send_replace(true);
     // Wait less than the agent's request timeout, to show that the agent did not wait for the response.
-    let ended = timeout(session::CALL - Duration::from_secs(1), node.end()).await;
+    let ended = timeout(crate::base::CALL - Duration::from_secs(1), node.end()).await;
     ended.expect("it waited").unwrap();
 }

@@ -8,11 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_bundle::{CAPABILITIES_FILE, Installed, platform};
+use palyra_runner::{counterpart, has_units};
 use tokio::time::{Instant, sleep};
 
-use super::names;
-use crate::jobs::runner::Runner;
-use crate::root::client::{counterpart, has_units};
+use super::{Context, names};
 
 /// The shortest time between two looks at the sizes and times of the files.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -41,11 +40,11 @@ fn stamp(copy: &Installed, hasher: &mut DefaultHasher) {
 }
 
 /// Checks the contents of the bundles whose stamps are not `known`, and returns how long the stamps took. Blocks.
-fn look(runner: &Runner, known: &mut BTreeMap<String, u64>) -> Duration {
-    let (store, mut took) = (&runner.bundles.store, Duration::ZERO);
+fn look(context: &Context, known: &mut BTreeMap<String, u64>) -> Duration {
+    let (store, mut took) = (&context.bundles.store, Duration::ZERO);
     for own in names(store).filter_map(|name| store.current(&name).ok()?) {
         let (began, mut hasher) = (Instant::now(), DefaultHasher::new());
-        let other = counterpart(&runner.data, &own);
+        let other = counterpart(&context.data, &own);
         let are_units_intact = other.as_ref().is_none_or(|it| it.as_ref().is_some_and(has_units));
         let copies = || [&own].into_iter().chain(other.iter().flatten());
         copies().for_each(|it| stamp(it, &mut hasher));
@@ -53,25 +52,25 @@ fn look(runner: &Runner, known: &mut BTreeMap<String, u64>) -> Duration {
         took += began.elapsed();
         if known.insert(own.name.clone(), hasher.finish()) != Some(hasher.finish()) || !are_units_intact {
             let is_intact = are_units_intact && copies().all(|it| it.check_contents(&platform()).is_ok());
-            runner.bundles.set_altered(&own.name, !is_intact);
+            context.bundles.set_altered(&own.name, !is_intact);
         }
     }
     took
 }
 
 /// Checks the bundles whenever their files have changed, until the agent stops.
-pub(super) async fn watch(runner: Arc<Runner>) {
+pub(super) async fn watch(context: Arc<Context>) {
     let (mut known, mut read_at, mut took) = (BTreeMap::new(), Instant::now(), Duration::ZERO);
-    let weak = Arc::downgrade(&runner);
-    drop(runner);
+    let weak = Arc::downgrade(&context);
+    drop(context);
     loop {
         sleep((took * REST).clamp(INTERVAL, THOROUGH / 24)).await;
-        let Some(runner) = weak.upgrade() else { return };
+        let Some(context) = weak.upgrade() else { return };
         if read_at.elapsed() >= THOROUGH {
             (known, read_at) = (BTreeMap::new(), Instant::now());
         }
-        let _turn = Arc::clone(&runner.bundles.turn).lock_owned().await;
-        let looked = tokio::task::spawn_blocking(move || (look(&runner, &mut known), known));
+        let _turn = Arc::clone(&context.bundles.turn).lock_owned().await;
+        let looked = tokio::task::spawn_blocking(move || (look(&context, &mut known), known));
         (took, known) = looked.await.unwrap_or_default();
     }
 }

@@ -9,16 +9,16 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use palyra_bundle::{Error, HEAD_MAX, Head, Store, Verified, Version, check_name, code, platform};
+use palyra_capability::Outcome;
 use palyra_client::blob::{
     FileRef, Holder, OnProgress, Progress, QUIET, Transfers, digest_text, parse_digest,
 };
 use palyra_host::files::{Folder, make_dir};
 use serde::Deserialize;
 
-use super::{explain, refusal};
-use crate::jobs::long::Job;
-use crate::jobs::runner::Outcome;
-use crate::sys;
+use super::{Bundles, explain, refusal};
+use crate::base::long::Job;
+use crate::base::sys;
 
 /// The input schema of a job that installs a version.
 pub(crate) const INPUT: &str = concat!(
@@ -96,7 +96,12 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 /// Fetches and verifies the head, checks the version against `store`, and downloads this platform's archive if the
 /// store needs it.
-pub(crate) async fn fetch(job: &Job, store: &Store, request: Request) -> Result<Fetched, Outcome> {
+pub(crate) async fn fetch(
+    job: &Job<impl Sync>,
+    bundles: &Bundles,
+    store: &Store,
+    request: Request,
+) -> Result<Fetched, Outcome> {
     let Request { name, version, head } = request;
     let bad_input = |why: String| Outcome::rejected("bad_input", why);
     check_name(&name).map_err(bad_input)?;
@@ -104,7 +109,7 @@ pub(crate) async fn fetch(job: &Job, store: &Store, request: Request) -> Result<
     if head.size > HEAD_MAX {
         return Err(bad_input(format!("a bundle's head has at most {HEAD_MAX} bytes")));
     }
-    let (bundles, id) = (&job.runner.bundles, format!("{name}@{version}"));
+    let id = format!("{name}@{version}");
     let dir = bundles
         .dir
         .join(".downloads")

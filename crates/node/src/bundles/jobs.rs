@@ -11,6 +11,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use palyra_bundle::store::{Accept, Change};
 use palyra_bundle::{AGENT, Delivery, Store, Verified, platform};
+use palyra_capability::{Builtin, Capability, Outcome, long};
+use palyra_runner::services::Postponement;
 use palyra_types::limits::BUNDLE_FACTS;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -18,12 +20,8 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::fetch::{self, DOWNLOADED, Request, blocking, fetch, outcome};
-use super::services::Patience;
-use super::{Keys, names, refusal, trial};
-use crate::capability::{Builtin, Capability, long};
-use crate::jobs::long::Job;
-use crate::jobs::runner::{Outcome, Runner};
-use crate::root;
+use super::{Context, Job, Keys, names, refusal, trial};
+use crate::runner_client;
 
 const NAME_INPUT: &str = concat!(
     r#"{"type":"object","properties":{"name":{"type":"string","description":"The bundle's name"}},"#,
@@ -71,17 +69,17 @@ pub(crate) fn run(builtin: Builtin, job: Job) -> BoxFuture<'static, Result<Value
         }
         let Named { name } = job.input()?;
         check_name(&name)?;
-        let (own, keys) = (name.clone(), job.runner.bundles.keys());
-        let (data, patience) = (job.runner.data.clone(), await_idle(&job, &name, false).await);
-        let stop = root::Activate::none(&name, patience.left());
+        let (own, keys) = (name.clone(), job.context.bundles.keys());
+        let (data, postponement) = (job.context.data.clone(), await_idle(&job, &name, false).await);
+        let stop = palyra_runner::Activate::none(&name, postponement.left());
         let step = move |store: &Store, accept: Accept<'_>| match builtin {
             Builtin::BundleRollback => store.rollback(&own, &keys.read()?, &platform(), accept),
             _ => {
-                Handle::current().block_on(root::client::activate(&data, stop))?;
-                root::client::remove(&own).and_then(|()| store.remove(&own))
+                Handle::current().block_on(runner_client::activate(&data, stop))?;
+                runner_client::remove(&own).and_then(|()| store.remove(&own))
             }
         };
-        change(&job, &name, &patience, None, Box::new(step)).await
+        change(&job, &name, &postponement, None, Box::new(step)).await
     }
     .boxed()
 }
@@ -111,17 +109,17 @@ async fn install(job: &Job) -> Result<Value, Outcome> {
         return Err(Outcome::rejected("unconfigured", it.problem.clone()));
     }
     // An earlier agent may have begun this job, whose trial this agent finishes first.
-    drop(job.runner.bundles.turn.lock().await);
+    drop(job.context.bundles.turn.lock().await);
     if let Some(output) = result_of_trial(job, &name)? {
-        job.runner.bundles.facts.sent().await;
+        job.context.facts.sent().await;
         return Ok(output);
     }
-    let fetched = fetch(job, &job.runner.bundles.store, request).await?;
-    let current = job.runner.bundles.store.current(&name).ok().flatten();
+    let fetched = fetch(job, &job.context.bundles, &job.context.bundles.store, request).await?;
+    let current = job.context.bundles.store.current(&name).ok().flatten();
     let is_current = current.is_some_and(|it| {
         it.version == fetched.verified.version && delivery.iter().all(|new| new.config == it.config)
     });
-    let patience = await_idle(job, &name, is_current).await;
+    let postponement = await_idle(job, &name, is_current).await;
     if !is_current {
         check_time(job, &fetched.verified)?;
     }
@@ -140,14 +138,14 @@ async fn install(job: &Job) -> Result<Value, Outcome> {
         }
         store.install(new, &platform(), &mut fetched.archive()?, accept)
     };
-    change(job, &name, &patience, delivery, Box::new(step)).await
+    change(job, &name, &postponement, delivery, Box::new(step)).await
 }
 
 /// Deletes the values of secrets that the machine may no longer have, and restarts their services without them.
-pub(crate) fn forget(runner: &Arc<Runner>, sources: Vec<String>) {
-    let runner = Arc::clone(runner);
+pub(crate) fn forget(context: &Arc<Context>, sources: Vec<String>) {
+    let context = Arc::clone(context);
     tokio::spawn(async move {
-        let (store, _turn) = (&runner.bundles.store, runner.bundles.turn.lock().await);
+        let (store, _turn) = (&context.bundles.store, context.bundles.turn.lock().await);
         let has = |name: &String| {
             store
                 .report(name)
@@ -155,24 +153,26 @@ pub(crate) fn forget(runner: &Arc<Runner>, sources: Vec<String>) {
         };
         for name in Vec::from_iter(names(store).filter(has)) {
             // The agent goes on reporting a secret until the runner has deleted it, so the cluster asks again.
-            let deleted = root::client::forget(&name, &sources).await;
+            let deleted = runner_client::forget(&name, &sources).await;
             match deleted.and_then(|()| store.forget(&name, &sources)) {
                 Ok(_) => tracing::warn!("deleted secrets of {name}, which this machine may no longer have"),
                 Err(error) => tracing::error!("cannot delete secrets of {name}: {}", error.message),
             }
         }
-        drop(runner.reloads.refresh().await);
+        drop(context.reloads.refresh().await);
     });
 }
 
 /// Waits while the bundle's services are busy, unless nothing changes for them. The job can be cancelled meanwhile.
 /// The root runner waits again as it stops them, for the time that is left.
-async fn await_idle(job: &Job, name: &str, is_current: bool) -> Patience {
-    let patience = Patience::new(&job.runner.data, Some(name));
+async fn await_idle(job: &Job, name: &str, is_current: bool) -> Postponement {
+    let postponement = super::services::postponement(&job.context.data, Some(name));
     if !is_current {
-        patience.wait(|message| job.progress(DOWNLOADED, message)).await;
+        postponement
+            .wait(|message| job.progress(DOWNLOADED, message))
+            .await;
     }
-    patience
+    postponement
 }
 
 /// Refuses a version whose trial cannot end before the job's deadline, which would undo it.
@@ -189,7 +189,7 @@ fn check_time(job: &Job, new: &Verified) -> Result<(), Outcome> {
 
 /// The result of the job, if it is the one whose trial has ended last.
 fn result_of_trial(job: &Job, name: &str) -> Result<Option<Value>, Outcome> {
-    let store = &job.runner.bundles.store;
+    let store = &job.context.bundles.store;
     let read = || Ok((store.verdict(name)?, store.current(name)?, store.previous(name)?));
     let (verdict, current, previous) = read().map_err(|error| outcome(&error))?;
     let Some(verdict) = verdict.filter(|it| it.job == job.task.id) else {
@@ -225,18 +225,18 @@ type Step = Box<dyn FnOnce(&Store, Accept<'_>) -> palyra_bundle::Result<Change> 
 async fn change(
     job: &Job,
     name: &str,
-    patience: &Patience,
+    postponement: &Postponement,
     delivery: Option<Delivery>,
     step: Step,
 ) -> Result<Value, Outcome> {
-    let bundles = &job.runner.bundles;
+    let bundles = &job.context.bundles;
     let _turn = bundles.turn.lock().await;
     job.commit();
-    let (runner, own) = (Arc::clone(&job.runner), name.to_owned());
+    let (context, own) = (Arc::clone(&job.context), name.to_owned());
     let changed = blocking(move || {
         let config = delivery.as_ref().map(|it| it.config.clone());
-        let store = &runner.bundles.store.with_config(config);
-        let mut offer = runner.bundles.shared().own.clone();
+        let store = &context.bundles.store.with_config(config);
+        let mut offer = context.bundles.shared().own.clone();
         offer.reserve_others(store, &own);
         let had_tools = has_tools(store, &own);
         let mut accept = |new: &Verified, dir: &Path| {
@@ -248,7 +248,7 @@ async fn change(
             };
             offer
                 .add(new, dir)
-                .and_then(|_| root::client::install(new, dir, delivery))
+                .and_then(|_| runner_client::install(new, dir, delivery))
         };
         let old = store.current(&own).ok();
         let change = match step(store, &mut accept) {
@@ -263,11 +263,11 @@ async fn change(
         ))
     });
     let (change, affects_tools, is_worker) = changed.await?;
-    let refreshed = job.runner.reloads.refresh().await;
+    let refreshed = job.context.reloads.refresh().await;
     let all = refreshed.map_err(|error| Outcome::failed("agent_stopped", error.message))?;
-    let settled = trial::settle(&job.runner, name, Some(job), patience).await;
-    let runner = Arc::clone(&job.runner);
-    let _ = tokio::task::spawn_blocking(move || runner.bundles.collect()).await;
+    let settled = trial::settle(&job.context, name, Some(job), postponement).await;
+    let context = Arc::clone(&job.context);
+    let _ = tokio::task::spawn_blocking(move || context.bundles.collect()).await;
     let mut change = change.map_err(|error| outcome(&error))?;
     // The agent and the root runner have checked their files and units again.
     change.changed |=

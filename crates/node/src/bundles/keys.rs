@@ -6,11 +6,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use palyra_bundle::{Error, Result, Trust};
+use palyra_capability::sys::protected::{default_keys, exposure, how_to_protect};
 
 use super::{explain, refusal};
 use crate::config::options::Options;
 use crate::data_dir::NodeConfig;
-use crate::sys::protected::{default_keys, exposure, how_to_protect};
 
 /// The location of the list of trusted keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

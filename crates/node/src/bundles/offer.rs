@@ -5,11 +5,14 @@
 
 use std::path::Path;
 
-use palyra_bundle::{CAPABILITIES_FILE, Error, Installed, Manifest, Result, Store, Verified, platform};
+use palyra_bundle::{CAPABILITIES_FILE, Error, Manifest, Result, Store, Verified, platform};
+use palyra_capability::{
+    self as capability, Action, Capability, FILE_GET, FILE_PUT, MAX_CAPABILITIES, OPEN_URL, give_settings,
+    health,
+};
 use palyra_worker::config::Config;
 
 use super::{Keys, names, refusal};
-use crate::capability::{self, Action, Capability, FILE_GET, FILE_PUT, MAX_CAPABILITIES, OPEN_URL, health};
 
 /// The names that built-in capabilities have or may get, whether or not this node offers them.
 const RESERVED: [&str; 7] = [
@@ -43,13 +46,6 @@ pub fn reserved(name: &str) -> Option<&'static str> {
     RESERVED
         .into_iter()
         .find(|own| covers(own, name) || covers(name, own))
-}
-
-/// Tells a bundle's program where its settings are.
-pub(crate) fn give_settings(entry: &mut Capability, manifest: &Manifest, copy: &Installed) {
-    if let Action::Program(program) = &mut entry.action {
-        program.settings = (!manifest.settings.is_empty()).then(|| copy.settings_file());
-    }
 }
 
 fn unusable(manifest: &Manifest, why: &str) -> Error {

@@ -8,29 +8,28 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use palyra_bundle::{Failure, Installed, Manifest, Trial};
+use palyra_capability::{Outcome, Stop};
+use palyra_runner::Activate;
+use palyra_runner::services::{self, Postponement};
 use tokio::time::{Instant, sleep};
 
 use super::fetch::{DOWNLOADED, blocking, outcome};
-use super::names;
-use super::services::{self, Patience};
-use crate::checks::Checks;
-use crate::jobs::long::Job;
-use crate::jobs::runner::{Outcome, Runner, Stop};
-use crate::root::{self, Activate};
+use super::{Context, Job, names};
+use crate::runner_client;
 
 /// The pause between two probes.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Finishes the changes that an earlier agent began, and then watches the files. Call it before the first job.
-pub(crate) fn resume(runner: &Arc<Runner>) {
-    let (runner, turn) = (
-        Arc::clone(runner),
-        Arc::clone(&runner.bundles.turn).try_lock_owned(),
+pub(crate) fn resume(context: &Arc<Context>) {
+    let (context, turn) = (
+        Arc::clone(context),
+        Arc::clone(&context.bundles.turn).try_lock_owned(),
     );
     tokio::spawn(async move {
-        for name in Vec::from_iter(names(&runner.bundles.store)) {
-            let patience = Patience::new(&runner.data, Some(&name));
-            if let Err(outcome) = settle(&runner, &name, None, &patience).await {
+        for name in Vec::from_iter(names(&context.bundles.store)) {
+            let postponement = super::services::postponement(&context.data, Some(&name));
+            if let Err(outcome) = settle(&context, &name, None, &postponement).await {
                 tracing::warn!(
                     ?outcome,
                     "the last change of the bundle {name} could not be finished"
@@ -38,18 +37,18 @@ pub(crate) fn resume(runner: &Arc<Runner>) {
             }
         }
         drop(turn);
-        super::drift::watch(runner).await;
+        super::drift::watch(context).await;
     });
 }
 
 /// Starts the services of the bundle's current version, after its trial if it is on one. The caller holds the turn.
 pub(super) async fn settle(
-    runner: &Arc<Runner>,
+    context: &Arc<Context>,
     name: &str,
     job: Option<&Job>,
-    patience: &Patience,
+    postponement: &Postponement,
 ) -> Result<(), Outcome> {
-    let store = runner.bundles.store.clone();
+    let store = context.bundles.store.clone();
     let not_running = |error: palyra_bundle::Error| {
         let version = store
             .current(name)
@@ -63,7 +62,7 @@ pub(super) async fn settle(
         )
     };
     let Some(tried) = store.trial(name).map_err(|error| outcome(&error))? else {
-        return activate(runner, name, job.is_some(), patience.left())
+        return activate(context, name, job.is_some(), postponement.left())
             .await
             .map_err(not_running);
     };
@@ -72,11 +71,11 @@ pub(super) async fn settle(
     let proof = async {
         exhausted.map_or(Ok(()), Err)?;
         job.inspect(|it| it.progress(DOWNLOADED, &format!("trying version {}", tried.version)));
-        let proved = start_and_prove(runner, &tried, patience).await;
+        let proved = start_and_prove(context, &tried, postponement).await;
         // A shutdown stops services and the agent together, which says nothing about the version.
         if proved.is_err() {
             sleep(PAUSE).await;
-            if runner.bundles.is_stopping.load(Ordering::Relaxed) {
+            if context.bundles.is_stopping.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }
         }
@@ -89,7 +88,10 @@ pub(super) async fn settle(
             proof = proof => (proof.err(), Duration::ZERO),
             stop = job.interrupted() => match stop {
                 Stop::Agent => return Err(Outcome::failed("agent_stopped", "the node was stopped during a trial")),
-                Stop::Cancelled => (Some(Failure::cancelled()), Patience::new(&runner.data, Some(name)).left()),
+                Stop::Cancelled => {
+                    let postponement = super::services::postponement(&context.data, Some(name));
+                    (Some(Failure::cancelled()), postponement.left())
+                }
             },
         },
     };
@@ -98,28 +100,32 @@ pub(super) async fn settle(
     }
     let own = (store.clone(), name.to_owned());
     let ended = blocking(move || own.0.end_trial(&own.1, failure)).await;
-    let activated = activate(runner, name, true, wait).await;
-    drop(runner.reloads.refresh().await);
+    let activated = activate(context, name, true, wait).await;
+    drop(context.reloads.refresh().await);
     ended.and(activated.map_err(not_running))
 }
 
-async fn start_and_prove(runner: &Runner, tried: &Installed, patience: &Patience) -> Result<(), Failure> {
+async fn start_and_prove(
+    context: &Context,
+    tried: &Installed,
+    postponement: &Postponement,
+) -> Result<(), Failure> {
     let not_started = |error: palyra_bundle::Error| {
         Failure::new("start_failed", format!("could not start: {}", error.message))
     };
     let head = tried.head().map_err(not_started)?;
-    activate(runner, &tried.name, true, patience.left())
+    activate(context, &tried.name, true, postponement.left())
         .await
         .map_err(not_started)?;
     match &head.manifest().trial {
-        Some(trial) => prove(trial, || probe(runner, head.manifest(), trial)).await,
+        Some(trial) => prove(trial, || probe(context, head.manifest(), trial)).await,
         None => Ok(()),
     }
 }
 
 /// Makes the root runner run the services of the current version, and keep that version unless it is on trial.
-async fn activate(runner: &Runner, name: &str, repairs: bool, wait: Duration) -> palyra_bundle::Result<()> {
-    let store = &runner.bundles.store;
+async fn activate(context: &Context, name: &str, repairs: bool, wait: Duration) -> palyra_bundle::Result<()> {
+    let store = &context.bundles.store;
     let current = store.current(name)?;
     let head = current.as_ref().map(Installed::head).transpose()?;
     let request = Activate {
@@ -131,7 +137,7 @@ async fn activate(runner: &Runner, name: &str, repairs: bool, wait: Duration) ->
         repairs,
         ..Activate::none(name, wait)
     };
-    root::client::activate(&runner.data, request).await
+    runner_client::activate(&context.data, request).await
 }
 
 /// Waits until `probe` has succeeded, with the same value, for the trial's time.
@@ -166,7 +172,7 @@ where
 }
 
 /// Checks the version once, and returns the runs of its services.
-async fn probe(runner: &Runner, manifest: &Manifest, trial: &Trial) -> Result<Vec<u64>, String> {
+async fn probe(context: &Context, manifest: &Manifest, trial: &Trial) -> Result<Vec<u64>, String> {
     let instance = |name: &String| {
         let label = services::label(&manifest.name, name);
         let log = format!("journalctl -u {}", services::unit(&label));
@@ -178,7 +184,7 @@ async fn probe(runner: &Runner, manifest: &Manifest, trial: &Trial) -> Result<Ve
         .map(|it| instance(&it.name))
         .collect::<Result<_, _>>()?;
     if !trial.check.is_empty() {
-        let checked = Checks::probe(runner, &trial.check).await;
+        let checked = context.checks.probe(&trial.check).await;
         checked.map_err(|cause| format!("the check {}: {cause}", trial.check))?;
     }
     Ok(instances)

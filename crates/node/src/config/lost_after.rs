@@ -4,10 +4,9 @@
 
 use std::time::Duration;
 
+use palyra_capability::parse_duration;
+use palyra_host::error::{Error, Kind, Result};
 use palyra_types::limits::{LOST_AFTER_MAX, LOST_AFTER_MIN, NEVER};
-
-use crate::capability::parse_duration;
-use crate::{Error, Kind, Result};
 
 const SHORTEST: Duration = Duration::from_millis(LOST_AFTER_MIN);
 const LONGEST: Duration = Duration::from_millis(LOST_AFTER_MAX);

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use crate::{DataDir, Result};
+use palyra_host::error::Result;
+
+use crate::data_dir::DataDir;
 
 const REMEMBERED: &str = "run/started.json";
 
@@ -131,7 +133,7 @@ impl Options {
 pub fn remembered(data_dir: &Path) -> Result<Options> {
     let data = DataDir::open(data_dir)?;
     #[cfg(target_os = "linux")]
-    if let Some(unit) = crate::process::systemd::Unit::unprivileged(&data) {
+    if let Some(unit) = crate::config::systemd::Unit::unprivileged(&data) {
         return Ok(unit.options());
     }
     let arguments: Option<Vec<String>> = data.read_json(REMEMBERED)?;

@@ -9,7 +9,7 @@ use std::path::Path;
 use palyra_types::facts::ADDRESS;
 
 use super::{Facts, addresses};
-use crate::sys;
+use crate::base::sys;
 
 /// The maximum length of a value other than the addresses, in bytes.
 pub(super) const VALUE_MAX: usize = 96;

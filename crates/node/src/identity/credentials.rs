@@ -11,19 +11,19 @@ use futures::future::BoxFuture;
 use palyra_client::error::Failure;
 use palyra_client::way::{self, Taken};
 use palyra_client::{ConnectError, Connection, connect, link, new_ulid, quic, wall_ms};
-use palyra_pki::attestation;
+use palyra_host::error::{Error, Kind, Result};
 use palyra_pki::chain::{Usage, verify_chain};
 use palyra_pki::credential::to_rustls;
 use palyra_pki::tls::ALPN_AGENT;
-use palyra_pki::{Credential, KeyPair, PeerIdentity, Role, TrustBundle, TrustDomain};
+use palyra_pki::{Credential, KeyPair, PeerIdentity, Role, TrustBundle, TrustDomain, attestation};
 use palyra_proto::node::v1 as wire;
 use rustls::ClientConfig;
 use tokio::time::{Instant, timeout};
 
+use crate::data_dir::DataDir;
 use crate::identity::recover::{self, Candidate, Outcome};
 use crate::identity::renewal;
 use crate::identity::timer::RenewalTimer;
-use crate::{DataDir, Error, Kind, Result};
 
 const RENEW_CALL: Duration = Duration::from_secs(10);
 /// The error code for a device whose identity seems to be used by two machines.

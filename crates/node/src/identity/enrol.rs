@@ -12,6 +12,7 @@ use palyra_client::{
     Class, ConnectErrorKind, ConnectOptions, Endpoints, Missed, WrongPort, connect, fill_random, new_ulid,
     wall_ms,
 };
+use palyra_host::error::{Error, Kind, Result};
 use palyra_pki::layout::{BASE_PORT, ENROL_PORT};
 use palyra_pki::pin::{ClientState, PinError, client_begin, client_finish};
 use palyra_pki::tls::SeenServer;
@@ -24,7 +25,6 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use crate::identity::pair::{PairEvent, PairMethod, PairUi, Pending, bundle, replicas_of};
-use crate::{Error, Kind, Result};
 
 /// The timeout for one request to one replica. It includes hashing the PIN, which takes tens of milliseconds.
 const CALL: Duration = Duration::from_secs(10);

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use palyra_client::error::{Failure, classify};
 use palyra_client::{Class, ConnectOptions, Endpoints, connect, fill_random, new_ulid};
+use palyra_host::error::{Error, Kind, Result};
 use palyra_pki::KeyPair;
 use palyra_pki::enrolment::{Exchange, KeyFile};
 use palyra_pki::layout::{BASE_PORT, ENROL_PORT};
@@ -21,7 +22,6 @@ use zeroize::Zeroize;
 
 use super::pair::{PairEvent, PairUi, Paired, Pending, bundle, replicas_of, store};
 use crate::data_dir::DataDir;
-use crate::{Error, Kind, Result};
 
 const SAVED: &str = "identity/enrolling.json";
 /// The timeout for one call.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use palyra_client::{Class, ConnectOptions, Endpoints, Limits, Pool, Repeat, connect, wall_ms};
+use palyra_host::error::{Error, Kind, Result};
 use palyra_pki::chain::{Usage, verify_chain};
 use palyra_pki::credential::to_rustls;
 use palyra_pki::enrolment::KeyFile;
@@ -20,10 +21,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use zeroize::{Zeroize, Zeroizing};
 
+use crate::data_dir::lock::DirLock;
 use crate::data_dir::{DataDir, KnownReplica, NodeRecord};
 use crate::identity::{enrol, key};
-use crate::process::lock::DirLock;
-use crate::{Error, Kind, Result, network};
+use crate::network;
 
 const PENDING: &str = "identity/pending.json";
 /// The long-poll timeout when asking a replica for the operator's decision.
@@ -59,7 +60,7 @@ impl PairMethod {
         if enrol.is_empty() {
             return Ok(PairMethod::Ticket(text));
         }
-        let replicas = crate::replicas_at(enrol, &[])?;
+        let replicas = crate::network::seeds::replicas_at(enrol, &[])?;
         let endpoints = replicas.into_iter().map(|it| it.enrol_addr).collect();
         let changed = match (Ticket::parse(&text), KeyFile::parse(&text)) {
             (Ok(ticket), _) => Ticket { endpoints, ..ticket }.to_text(),
@@ -307,7 +308,7 @@ fn enrolled_in(data: &DataDir, cluster_id: &str) -> Result<Option<Paired>> {
 
 fn device_name(config: &PairConfig, data: &DataDir) -> Result<String> {
     let configured = config.name.clone().or(data.config()?.name);
-    let name = configured.unwrap_or_else(crate::sys::host_name);
+    let name = configured.unwrap_or_else(crate::base::sys::host_name);
     if name.is_empty() || name.len() > NAME_MAX || name.chars().any(char::is_control) {
         let message = format!("{name:?} is not a valid node name: use 1 to {NAME_MAX} bytes on one line");
         return Err(Error::new(

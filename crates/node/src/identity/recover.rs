@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use palyra_client::error::{Failure, classify};
 use palyra_client::{ConnectError, ConnectErrorKind, ConnectOptions, connect, fill_random};
+use palyra_host::error::{Error, Kind, Result};
 use palyra_pki::tls::{SeenServer, SharedTrust};
 use palyra_pki::transcript::NONCE_LEN;
 use palyra_pki::{ChainError, Credential, PeerIdentity, Recovery, sha256};
@@ -17,9 +18,9 @@ use palyra_proto::pairing::v1::enrol_service_client::EnrolServiceClient;
 use tokio::time::timeout;
 use tonic::{Response, Status};
 
+use crate::data_dir::DataDir;
 use crate::identity::credentials::accept;
 use crate::identity::renewal::{self, Request};
-use crate::{DataDir, Error, Kind, Result};
 
 const CALL: Duration = Duration::from_secs(10);
 

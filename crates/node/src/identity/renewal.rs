@@ -4,11 +4,12 @@
 //! for a request from a cloned machine; an accepted counter is on disk before its certificate.
 
 use palyra_client::fill_random;
+use palyra_host::error::{Error, Kind, Result};
 use palyra_pki::KeyPair;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
-use crate::{DataDir, Error, Kind, Result};
+use crate::data_dir::DataDir;
 
 const FILE: &str = "identity/renewal.json";
 

@@ -10,7 +10,7 @@ use palyra_pki::PeerIdentity;
 use palyra_proto::node::v1 as wire;
 use tokio::time::Instant;
 
-use crate::connection::route::random_below;
+use crate::base::random_below;
 
 const FIRST_AGAIN: Duration = Duration::from_secs(1);
 const LAST_AGAIN: Duration = Duration::from_secs(600);

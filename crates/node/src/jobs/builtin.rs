@@ -2,13 +2,12 @@
 
 use std::path::Path;
 
-use palyra_worker::output::text::is_json;
+use palyra_capability::text::is_json;
+use palyra_capability::{Builtin, Outcome};
 use serde_json::{Value, json};
 
-use crate::capability::Builtin;
-use crate::jobs::runner::Outcome;
-use crate::process::service::AgentStatus;
-use crate::sys;
+use crate::base::status::AgentStatus;
+use crate::base::sys;
 
 /// Runs a built-in capability. `system.health` reports on the disk that holds `data`.
 pub(crate) fn run(builtin: Builtin, input: &[u8], data: &Path, status: &AgentStatus) -> Outcome {
@@ -55,7 +54,7 @@ fn identity(status: &AgentStatus) -> Value {
         "session_epoch": status.epoch,
         "transport": status.transport,
         "transport_fallback": status.fallback,
-        "agent_version": crate::upgrade::version(),
+        "agent_version": crate::base::version::version(),
         "platform": platform(),
     })
 }

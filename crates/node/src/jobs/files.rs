@@ -10,7 +10,7 @@ mod programs;
 mod protect;
 
 pub use copy::{FILE_MODE, name_with_mode};
-pub(crate) use programs::{Programs, mentions};
+pub(crate) use programs::Programs;
 pub(crate) use protect::Machine;
 
 use std::ffi::OsStr;
@@ -20,20 +20,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use palyra_capability::text::plain;
+use palyra_capability::{
+    Action, Capability, Effect, FileSpec, Files, Outcome, Sent, Stop, StoredResult, stopped,
+};
 use palyra_client::blob::{FileRef, Progress, Source, Transfers};
 use palyra_proto::files::v1 as wire;
 use palyra_types::Id;
 use palyra_worker::files::make_dir;
-use palyra_worker::output::text::plain;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
-use crate::capability::{Action, Capability, Effect, FileSpec};
-use crate::jobs::ledger::StoredResult;
-use crate::jobs::runner::{Outcome, Runner, Stop, Task, effect_of, not_begun, stopped};
-use crate::sys::beneath::{self, Dir};
+use crate::base::sys::beneath::{self, Dir};
+use crate::base::task::{Task, not_begun};
+use crate::jobs::executor::{Executor, effect_of};
 
 /// The directory of all workspaces, in the data directory.
 const JOBS: &str = "jobs";
@@ -43,26 +44,6 @@ const REPORT_TIME: Duration = Duration::from_secs(2);
 const ERROR_MAX: usize = palyra_types::limits::REASON_MAX;
 
 type Stopping = watch::Receiver<Option<Stop>>;
-
-/// The outputs of a result in the ledger.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Sent {
-    /// The name, digest and size of each uploaded file.
-    files: Vec<(String, String, u64)>,
-    /// Why other files were not uploaded.
-    error: String,
-}
-
-impl Sent {
-    pub(crate) fn to_wire(&self) -> wire::JobFiles {
-        let file = |(name, digest, size)| FileRef { name, digest, size };
-        wire::JobFiles {
-            outputs: self.files.iter().cloned().map(file).collect(),
-            error: self.error.clone(),
-            ..wire::JobFiles::default()
-        }
-    }
-}
 
 /// Why a transfer did not finish.
 enum Broken {
@@ -130,7 +111,7 @@ impl Workspace {
     ///
     /// Errors: the outcome of a job that does not start.
     pub(crate) async fn prepare(
-        runner: &Runner,
+        executor: &Executor,
         task: &Task,
         capability: &Capability,
         stop: &mut Stopping,
@@ -151,10 +132,10 @@ impl Workspace {
         };
         check_inputs(&capability.files.inputs, inputs).map_err(wrong)?;
         if let Action::Copy { writes: true, .. } = capability.action {
-            copy::check_put(task, capability, runner.programs()).await?;
+            copy::check_put(task, capability, executor.programs()).await?;
         }
         let failed = |why: String| Outcome::rejected("download_failed", why);
-        let root = runner.data.join(JOBS).join(id.to_string());
+        let root = executor.data.join(JOBS).join(id.to_string());
         let made = spawn_blocking(move || Workspace::create(&root)).await;
         let workspace = made
             .unwrap_or_else(|error| Err(error.to_string()))
@@ -183,7 +164,8 @@ impl Workspace {
         for dir in ["in", "out"] {
             make_dir(&root.join(dir)).map_err(|error| error.message)?;
         }
-        let root = crate::sys::canonicalize(root).map_err(|error| format!("{}: {error}", root.display()))?;
+        let root =
+            crate::base::sys::canonicalize(root).map_err(|error| format!("{}: {error}", root.display()))?;
         Ok(Workspace { root, opened: None })
     }
 
@@ -230,7 +212,7 @@ impl Workspace {
     /// Uploads the outputs of a job that has run, and returns its outcome with them. A failed program's are sent too.
     pub(crate) async fn finish(
         mut self,
-        runner: &Arc<Runner>,
+        executor: &Arc<Executor>,
         (task, capability): (&Task, &Capability),
         outcome: Outcome,
         stop: &mut Stopping,
@@ -242,7 +224,7 @@ impl Workspace {
         };
         let (root, specs) = (self.root.clone(), capability.files.outputs.clone());
         let (sources, problem) = match self.opened.take() {
-            Some(source) => (vec![(crate::capability::COPIED.to_owned(), source)], None),
+            Some(source) => (vec![(palyra_capability::COPIED.to_owned(), source)], None),
             None => {
                 (spawn_blocking(move || Workspace::open_outputs(&root, &specs)).await).unwrap_or_default()
             }
@@ -260,7 +242,7 @@ impl Workspace {
                 error,
                 ..Sent::default()
             });
-            runner.keep(early).await;
+            executor.keep(early).await;
         }
         let (mut sent, broken) = upload(task, sources, stop).await;
         let why = match broken {
@@ -353,4 +335,27 @@ pub(crate) fn remove_leftovers(data: &Path) {
         copy::remove_temporary(&entry.path());
     }
     remove(&jobs);
+}
+
+/// Converts a result's outputs for its report.
+pub(crate) fn to_wire(sent: &Sent) -> wire::JobFiles {
+    let file = |(name, digest, size)| FileRef { name, digest, size };
+    wire::JobFiles {
+        outputs: sent.files.iter().cloned().map(file).collect(),
+        error: sent.error.clone(),
+        ..wire::JobFiles::default()
+    }
+}
+
+/// Converts a capability's files for registration.
+pub(crate) fn announce(files: &Files) -> Option<wire::DeclaredFiles> {
+    let convert = |it: &FileSpec| wire::FileSpec {
+        name: it.name.clone(),
+        max_size: it.max_size,
+        optional: it.optional,
+    };
+    (!files.is_empty()).then(|| wire::DeclaredFiles {
+        inputs: files.inputs.iter().map(convert).collect(),
+        outputs: files.outputs.iter().map(convert).collect(),
+    })
 }

@@ -15,13 +15,15 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use palyra_capability::{Capability, Effect, StoredResult};
+use palyra_host::error::{Error, Kind, Result};
 use palyra_pki::sha256;
 use palyra_worker::files::{open_append, write_atomic};
 use serde::{Deserialize, Serialize};
 
-use crate::capability::{Capability, Effect};
+use crate::base::sys::Started;
+use crate::base::task::interrupted;
 use crate::jobs::reboot;
-use crate::{Error, Kind, Result, root};
 
 /// The maximum number of jobs in the ledger.
 pub(crate) const MAX_HELD: usize = 1024;
@@ -30,43 +32,6 @@ const MAX_BYTES: usize = 32 << 20;
 /// The file is compacted when it exceeds this size and most of its lines are obsolete.
 const COMPACT_AT: u64 = 1 << 20;
 const DIGEST: usize = 16;
-
-/// A result that the control plane hasn't accepted yet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StoredResult {
-    /// The job's id.
-    pub(crate) id: String,
-    /// The idempotency key, reused each time the result is sent.
-    pub(crate) request_id: String,
-    /// `succeeded`, `failed`, `rejected` or `cancelled`.
-    pub(crate) outcome: String,
-    /// The job's JSON output. Empty unless the job succeeded.
-    pub(crate) payload: String,
-    /// The error code. Empty if the job succeeded.
-    pub(crate) error_code: String,
-    /// The error message. Empty if the job succeeded.
-    pub(crate) error_message: String,
-    /// The last lines that the program wrote.
-    #[serde(default)]
-    pub(crate) log_tail: String,
-    /// The attempt that produced this result, or 0 if unknown.
-    #[serde(default)]
-    pub(crate) attempt: u32,
-    /// The output files, if the job's capability declares any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) files: Option<crate::jobs::files::Sent>,
-}
-
-/// Identifies a process that the agent started, even across restarts of the agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Started {
-    /// The process id, which is also its group id.
-    pub(crate) pid: u32,
-    /// The start time in clock ticks since boot: `/proc/<pid>/stat`, field 22.
-    pub(crate) ticks: u64,
-    /// The id of the boot that `ticks` counts from.
-    pub(crate) boot: String,
-}
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -171,9 +136,9 @@ impl Ledger {
             .filter(|one| one.result.is_none())
             .filter_map(|one| one.process.clone())
             .collect();
-        held.retain(|id, one| one.once || one.result.is_some() || root::has_job(id));
+        held.retain(|id, one| one.once || one.result.is_some() || palyra_runner::has_job(id));
         for (id, one) in &mut held {
-            if one.result.is_none() && !root::has_job(id) {
+            if one.result.is_none() && !palyra_runner::has_job(id) {
                 let of_reboot = |boot: &String| reboot::outcome(boot, &boot_id_file).into_result(id);
                 let result = one.boot.as_ref().and_then(of_reboot);
                 one.result = Some(Arc::new(result.unwrap_or_else(|| interrupted(id))));
@@ -308,7 +273,7 @@ impl Ledger {
         let synced = written.and_then(|()| if durable { self.file.sync_data() } else { Ok(()) });
         if let Err(error) = synced {
             // A failed write may leave half a line, and after a failed sync the page cache may differ from the disk.
-            let cut = crate::sys::truncate(&self.file, &self.path, self.length)
+            let cut = crate::base::sys::truncate(&self.file, &self.path, self.length)
                 .and_then(|()| self.file.sync_data());
             self.broken = cut.is_err() || error.kind() != io::ErrorKind::StorageFull;
             return Err(error);
@@ -319,7 +284,7 @@ impl Ledger {
 
     fn compact(&mut self) -> io::Result<()> {
         let text = render(&self.held)?;
-        crate::sys::release(&mut self.file)?;
+        crate::base::sys::release(&mut self.file)?;
         let rewritten = write_atomic(&self.path, &text, 0o600).and_then(|()| open_append(&self.path));
         match rewritten {
             Ok(file) => {
@@ -332,21 +297,6 @@ impl Ledger {
                 Err(io::Error::other(error.message))
             }
         }
-    }
-}
-
-pub(crate) fn interrupted(id: &str) -> StoredResult {
-    StoredResult {
-        id: id.to_owned(),
-        request_id: palyra_client::ids::new_ulid(),
-        outcome: "failed".to_owned(),
-        payload: String::new(),
-        error_code: "agent_restarted".to_owned(),
-        error_message: "the node's agent ended while this ran; whether it took effect is not known"
-            .to_owned(),
-        log_tail: String::new(),
-        attempt: 0,
-        files: None,
     }
 }
 

@@ -4,14 +4,11 @@
 //! directory's owner can open the agent's socket and answer.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use palyra_host::error::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-
-use crate::process::socket::{self, Answer, Question};
-use crate::{DataDir, Error, Kind, Result};
 
 /// A job that is waiting for the local user's decision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,30 +25,6 @@ pub struct Pending {
     pub since_ms: u64,
     /// When the job is rejected if nobody has decided (Unix ms).
     pub deadline_at_ms: u64,
-}
-
-/// Lists the jobs that are waiting for a decision, oldest first.
-///
-/// Errors: no agent is running, or the data directory does not exist.
-pub async fn list(data_dir: &Path) -> Result<Vec<Pending>> {
-    match socket::ask(&DataDir::open(data_dir)?, &Question::Mediation).await? {
-        Answer::Mediation(pending) => Ok(pending),
-        other => Err(socket::odd(&other)),
-    }
-}
-
-/// Sends the local user's decision to the running agent. `id` may be a unique prefix of a job id.
-///
-/// Errors: no agent is running, no waiting job matches, or the prefix is ambiguous.
-pub async fn decide(data_dir: &Path, id: &str, allow: bool) -> Result<Pending> {
-    let question = Question::Decide {
-        id: id.to_owned(),
-        allow,
-    };
-    match socket::ask(&DataDir::open(data_dir)?, &question).await? {
-        Answer::Decided(pending) => Ok(pending),
-        other => Err(socket::odd(&other)),
-    }
 }
 
 /// The running agent's open prompts.

@@ -8,11 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use palyra_capability::{Outcome, look_up};
 use palyra_worker::builtin::url::Url;
 use serde::Deserialize;
-
-use crate::capability::look_up;
-use crate::jobs::runner::Outcome;
 
 /// How long to watch `xdg-open` for a failure. If it has started a new browser, it runs until that browser exits.
 const WATCH: Duration = Duration::from_secs(3);
@@ -61,7 +59,7 @@ impl Opening {
                 || SESSION_PREFIXES.iter().any(|one| name.starts_with(one))
         };
         // Keep the browser out of the agent's group, which Ctrl-C signals.
-        let spawned = crate::sys::own_group(&mut tokio::process::Command::new(&self.program))
+        let spawned = crate::base::sys::own_group(&mut tokio::process::Command::new(&self.program))
             .arg(self.url.to_string())
             .env_clear()
             .envs(std::env::vars_os().filter(is_session))

@@ -5,19 +5,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
-use std::time::Duration;
 
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use palyra_capability::Outcome;
+use palyra_capability::reboot::NOT_REBOOTED;
 
-use crate::jobs::runner::{Outcome, Stop, stopped};
-use crate::sys;
+use crate::base::sys;
 
 /// The environment variable that names another file with the boot id, for example in a container.
 const BOOT_ID_VARIABLE: &str = "PALYRA_BOOT_ID_FILE";
-/// The error code of a job after which the machine did not reboot.
-const NOT_REBOOTED: &str = "not_rebooted";
 
 /// The file that holds this machine's boot id, or the name of the system's own source.
 pub(crate) fn boot_id_file() -> PathBuf {
@@ -41,38 +36,6 @@ pub(crate) fn boot_id(file: &Path) -> io::Result<String> {
     match text.map_err(|error| unreadable(&error))?.trim() {
         "" => Err(unreadable(&"the file is empty")),
         id => Ok(hex::encode(palyra_pki::sha256(id.as_bytes()))),
-    }
-}
-
-/// Whether a program that exited like this may have begun a reboot: it succeeded, or a shutdown's signal killed it.
-pub(crate) fn may_follow(status: ExitStatus) -> bool {
-    status.success() || sys::is_ended_by_shutdown(status)
-}
-
-/// Whether the program has decided not to reboot: its output, or the last line of it, has `"rebooted": false`.
-pub(crate) fn is_declined(output: &[u8]) -> bool {
-    let last = output.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
-    let declines = |text| palyra_host::json::parse(text).is_ok_and(|it| it["rebooted"] == false);
-    declines(output) || last.is_some_and(declines)
-}
-
-/// Waits for the shutdown to stop the agent. The job's program was started at `begun`.
-pub(crate) async fn wait(
-    begun: Instant,
-    until: Instant,
-    stop: &mut watch::Receiver<Option<Stop>>,
-) -> Outcome {
-    tokio::select! {
-        biased;
-        reason = stopped(stop) => match reason {
-            Stop::Agent => Outcome::Detached,
-            Stop::Cancelled => Outcome::cancelled("stopped", "its program has run, so the machine may still reboot"),
-        },
-        () = sleep_until(until) => {
-            let waited = Duration::from_secs_f64(begun.elapsed().as_secs_f64().round());
-            let message = format!("its program has run, but the machine did not reboot within {waited:?}");
-            Outcome::failed(NOT_REBOOTED, message)
-        }
     }
 }
 

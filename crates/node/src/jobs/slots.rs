@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use palyra_capability::Capability;
 use tokio::sync::Semaphore;
-
-use crate::capability::Capability;
 
 /// A capability's definition and the permits for its jobs.
 #[derive(Clone)]
@@ -66,7 +65,7 @@ mod tests {
     async fn running_jobs_count_against_a_reloaded_concurrency() {
         let table = Table::default();
         let set = |concurrency| {
-            let echo = crate::capability::builtins().remove(0);
+            let echo = palyra_capability::builtins().remove(0);
             table.set(vec![Capability { concurrency, ..echo }]);
             table.get("echo").unwrap().permits
         };

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use palyra_capability as capability;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::capability;
+use crate::base::testing::Fifo;
 use crate::jobs::mediation::Prompts;
-use crate::testing::Fifo;
 
 mod reboot;
 
@@ -31,7 +31,7 @@ fn bench_in(dir: tempfile::TempDir, file: &str) -> Bench {
     let (_, status) = watch::channel(AgentStatus::default());
     let (sender, events) = mpsc::unbounded_channel();
     let data = dir.path().to_path_buf();
-    let runner = Runner::new(
+    let executor = Executor::new(
         capabilities,
         Arc::default(),
         Arc::clone(&ledger),
@@ -41,7 +41,7 @@ fn bench_in(dir: tempfile::TempDir, file: &str) -> Bench {
         sender,
     );
     Bench {
-        jobs: Jobs::new(runner, ledger),
+        jobs: Jobs::new(executor, ledger),
         events,
         prompts,
         dir,

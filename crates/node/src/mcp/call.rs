@@ -5,16 +5,16 @@
 
 use std::sync::Arc;
 
+use palyra_capability::text::is_json;
+use palyra_capability::{Action, Capability, Outcome, Stop, stopped};
 use palyra_host::json as exact;
-use palyra_worker::output::text::is_json;
 use serde_json::{Map, Value, json};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, sleep_until};
 
 use super::Servers;
 use super::peer::{Fault, Peer};
-use crate::capability::{Action, Capability};
-use crate::jobs::runner::{Outcome, Stop, Task, not_begun, stopped};
+use crate::base::task::{Task, not_begun};
 
 const MAY_HAVE_RUN: &str = "the tool may have done some or all of its work";
 

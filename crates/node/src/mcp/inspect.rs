@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use futures::future::join_all;
+use palyra_capability::{Action, Capability};
 
 use super::process::Process;
 use super::tools::{Tool, offer, unmatched};
-use crate::capability::{Action, Capability};
 
 /// The result of starting one server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub async fn inspect(entries: &[Option<&Capability>]) -> Vec<Inspected> {
     let lists = join_all(entries.iter().map(|entry| list(*entry, &scratch))).await;
     // The directory exists only if a server used it.
     let _ = std::fs::remove_dir_all(&scratch);
-    let builtins = crate::capability::builtins();
+    let builtins = palyra_capability::builtins();
     let fixed = entries.iter().copied().flatten().chain(&builtins);
     let fixed = fixed.filter(|entry| entry.mcp_server().is_none());
     let mut taken: BTreeSet<String> = fixed.map(|entry| entry.name.clone()).collect();

@@ -1,13 +1,14 @@
 //! [`Process`]: one run of a server, with its pipes connected to a [`Peer`].
 //!
 //! Invariants: the peer is closed when the server exits; closing the peer or dropping the process closes the server's
-//! input, upon which the [reaper](crate::sys::reaper) ends its process tree.
+//! input, upon which the [reaper](crate::base::sys::reaper) ends its process tree.
 
 use std::path::Path;
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
+use palyra_capability::{Capability, McpServer, exec};
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin};
 use tokio::sync::mpsc;
@@ -17,9 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::lines;
 use super::peer::{LOG_LINE_MAX, MESSAGE_MAX, Peer};
 use super::tools::Tool;
-use crate::capability::{Capability, McpServer};
-use crate::jobs::exec;
-use crate::sys::{SIGNALLED, Tree, reaper};
+use crate::base::sys::{SIGNALLED, Tree, reaper};
 
 /// How long the reaper may take beyond the server's `grace`, before the agent kills its group.
 const REAPER_WAIT: Duration = Duration::from_secs(5);
@@ -127,7 +126,7 @@ async fn write(stdin: Option<ChildStdin>, mut queue: mpsc::Receiver<String>) {
 
 fn describe(status: Option<ExitStatus>) -> String {
     match status.and_then(|status| status.code()) {
-        Some(code) if crate::sys::HAS_SIGNALS && code > SIGNALLED => {
+        Some(code) if crate::base::sys::HAS_SIGNALS && code > SIGNALLED => {
             format!("it exited with code {code} (signal {})", code - SIGNALLED)
         }
         Some(code) => format!("it exited with code {code}"),

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::process::Process;
 use super::tools::{Tool, is_selected, unmatched};
 use super::{Link, Server, Servers};
-use crate::DataDir;
+use crate::data_dir::DataDir;
 
 /// The first and the longest delay before a restart.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use palyra_capability::{
+    self as capability, Capability, Effect, MAX_CAPABILITIES, MAX_DESCRIPTION, MAX_NAME, Outcome,
+};
 use palyra_types::limits::SCHEMA_MAX;
 use palyra_worker::output::Output;
 use serde_json::{Value, json};
@@ -12,8 +15,6 @@ use super::call::outcome;
 use super::lines;
 use super::peer::{Fault, MESSAGE_MAX, Peer};
 use super::tools::{Tool, matches, offer, snake_case, unmatched};
-use crate::capability::{self, Capability, Effect, MAX_CAPABILITIES, MAX_DESCRIPTION, MAX_NAME};
-use crate::jobs::runner::Outcome;
 
 /// A seeded xorshift generator.
 struct Random(u64);
@@ -32,7 +33,7 @@ impl Random {
     }
 }
 
-fn load(keys: &str) -> crate::Result<Capability> {
+fn load(keys: &str) -> palyra_host::error::Result<Capability> {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("c.toml");
     std::fs::write(
@@ -326,7 +327,7 @@ fn result_keeps_what_fits_and_names_the_rest() {
 #[tokio::test(start_paused = true)]
 async fn server_is_failing_from_its_third_failure_until_it_has_run_for_a_minute() {
     let dir = tempfile::tempdir().unwrap();
-    let data = crate::DataDir::create(dir.path()).unwrap();
+    let data = crate::data_dir::DataDir::create(dir.path()).unwrap();
     let mut known = super::Known::new(load("name = \"s\"").unwrap(), &data).unwrap();
     for expected in [false, false, true] {
         known.failed(String::new());

@@ -5,12 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use palyra_capability::text::plain;
+use palyra_capability::{Action, Capability, MAX_CAPABILITIES, MAX_DESCRIPTION, MAX_NAME};
 use palyra_types::limits::{JSON_DEPTH, SCHEMA_MAX};
-use palyra_worker::output::text::plain;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-
-use crate::capability::{Action, Capability, MAX_CAPABILITIES, MAX_DESCRIPTION, MAX_NAME};
 
 /// The longest tool name that is accepted. The protocol recommends at most 128 characters.
 const TOOL_NAME_MAX: usize = 256;

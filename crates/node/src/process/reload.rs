@@ -5,23 +5,26 @@
 //! what the files on the machine say; reloads never overlap.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use palyra_capability::{self as capability, Capability, Outcome};
+use palyra_host::error::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::agent::setup::{self, Setup, announce};
+use crate::base::status::AgentStatus;
 use crate::bundles::{self, BundleStatus, Keys};
-use crate::capability::{self, Capability};
 use crate::config::options::Options;
-use crate::config::setup::{self, Setup, announce};
-use crate::connection::transport::Choice;
-use crate::jobs::runner::{Outcome, Runner};
+use crate::config::reload::Reload;
+use crate::config::transport::Choice;
+use crate::data_dir::DataDir;
+use crate::jobs::executor::Executor;
 use crate::mcp::{Offered, Servers};
-use crate::process::service::AgentStatus;
 use crate::process::socket::{self, Answer, Question};
-use crate::{DataDir, Error, Kind, Result};
 
 /// How long a reload waits for new MCP servers and the registration. It is shorter than a job's default deadline.
 pub(crate) const SETTLE: Duration = Duration::from_secs(20);
@@ -96,13 +99,17 @@ fn check_regular(file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Starts reloads. It does not keep the [`Reloader`] alive, which owns the job runner that holds this handle.
+/// Starts reloads. It does not keep the [`Reloader`] alive, which owns the executor that holds this handle.
 #[derive(Clone, Default)]
-pub(crate) struct Reloads(Arc<OnceLock<Weak<Reloader>>>);
+pub(crate) struct Reloads(Weak<Reloader>);
 
 impl Reloads {
+    pub(crate) fn of(reloader: &Arc<Reloader>) -> Reloads {
+        Reloads(Arc::downgrade(reloader))
+    }
+
     async fn apply(&self, step: fn(&Reloader) -> Result<Reloaded>) -> Result<(Reloaded, Arc<Reloader>)> {
-        let reloader = self.0.get().and_then(Weak::upgrade);
+        let reloader = self.0.upgrade();
         let reloader = reloader.ok_or_else(|| Error::internal("the agent is stopping"))?;
         let applied = tokio::task::spawn_blocking(move || Ok((step(&reloader)?, reloader)));
         applied.await.map_err(Error::internal)?
@@ -110,7 +117,7 @@ impl Reloads {
 
     /// Offers the bundles as they are now, waits as [`Reloads::run`] does, and returns their status. The owner's files
     /// are not read again, so an edit in progress neither takes effect nor fails an installation.
-    pub(crate) async fn refresh(&self) -> Result<Vec<BundleStatus>> {
+    async fn offer_bundles(&self) -> Result<Vec<BundleStatus>> {
         let (reloaded, reloader) = self.apply(Reloader::refresh).await?;
         reloader.settle(reloaded).await;
         let all = reloader.status.borrow().bundles.clone();
@@ -141,7 +148,7 @@ impl Reloads {
                 false => Ok(Reloaded::default()),
             }
         };
-        while self.0.get().is_some_and(|it| it.strong_count() > 0) {
+        while self.0.strong_count() > 0 {
             tokio::time::sleep(DIRECTORY_POLL).await;
             drop(self.apply(step).await);
         }
@@ -149,7 +156,7 @@ impl Reloads {
 
     /// Checks that the agent could start again, and would offer what it offers now. Every job that stops the agent or
     /// the machine calls this first, and is rejected with the result.
-    pub(crate) async fn check_next_start(&self) -> std::result::Result<(), Outcome> {
+    async fn check_start(&self) -> std::result::Result<(), Outcome> {
         let step = |reloader: &Reloader| {
             let (data, setup) = (&reloader.data, reloader.setup());
             let next = Setup::read(data.dir(), data.config()?, &reloader.options, &|_| true)?;
@@ -161,7 +168,7 @@ impl Reloads {
             setup::check_with(data.dir(), &reloader.options, &|it| setup.has_fault(it))?;
             let keys = Keys::of(data.dir(), &data.config()?, &reloader.options);
             let offered = reloader.status.borrow().bundles.clone();
-            if let Some(cause) = reloader.runner.bundles.find_lost(&keys, &offered) {
+            if let Some(cause) = reloader.executor.machine.bundles.find_lost(&keys, &offered) {
                 return Err(Error::new(Kind::Precondition, "N1195", cause, "correct it"));
             }
             let identity = data.record()?.zip(data.credential()?);
@@ -175,8 +182,7 @@ impl Reloads {
             };
             identity.map(|_| Reloaded::default()).ok_or_else(lost)
         };
-        // Only tests run jobs without a reloader.
-        let Some(reloader) = self.0.get().and_then(Weak::upgrade) else {
+        let Some(reloader) = self.0.upgrade() else {
             return Ok(());
         };
         let checked = match self.apply(step).await {
@@ -191,19 +197,23 @@ impl Reloads {
             Outcome::rejected("cannot_restart", message)
         })
     }
+}
 
-    /// The options with which the agent runs.
-    pub(crate) fn options(&self) -> Options {
-        let reloader = self.0.get().and_then(Weak::upgrade);
-        reloader.map(|it| it.options.clone()).unwrap_or_default()
+impl Reload for Reloads {
+    fn refresh(&self) -> BoxFuture<'_, Result<Vec<BundleStatus>>> {
+        Box::pin(self.offer_bundles())
     }
 
-    /// Runs the job `system.reload`.
-    pub(crate) async fn job(&self) -> Outcome {
-        match self.run().await {
-            Ok(reloaded) => Outcome::Succeeded(serde_json::to_vec(&reloaded).unwrap_or_default()),
-            Err(error) => Outcome::failed("reload_failed", format!("{}: {}", error.code, error.message)),
-        }
+    fn check_next_start(&self) -> BoxFuture<'_, std::result::Result<(), Outcome>> {
+        Box::pin(self.check_start())
+    }
+
+    fn options(&self) -> Options {
+        self.0.upgrade().map(|it| it.options.clone()).unwrap_or_default()
+    }
+
+    fn reload(&self) -> BoxFuture<'_, Result<Vec<u8>>> {
+        Box::pin(async { Ok(serde_json::to_vec(&self.run().await?).unwrap_or_default()) })
     }
 }
 
@@ -219,17 +229,21 @@ pub(crate) struct Reloader {
     pub(crate) entries: Mutex<Vec<Capability>>,
     /// The configuration of the last start or successful reload. It is locked after `entries`.
     pub(crate) setup: Mutex<Setup>,
-    pub(crate) runner: Arc<Runner>,
+    pub(crate) executor: Arc<Executor>,
     pub(crate) servers: Arc<Servers>,
     pub(crate) accepted: watch::Receiver<Option<Offered>>,
     pub(crate) status: watch::Sender<AgentStatus>,
 }
 
 impl Reloader {
-    /// Installs the agent's first capabilities, and lets the runner's [`Reloads`] work while the result is kept.
+    /// Installs the agent's first capabilities, and lets the executor's handle work while the result is kept.
     pub(crate) fn start(self) -> Arc<Reloader> {
         let reloader = Arc::new(self);
-        let _ = reloader.runner.reloads.0.set(Arc::downgrade(&reloader));
+        reloader
+            .executor
+            .machine
+            .reloads
+            .connect(Box::new(Reloads::of(&reloader)));
         drop(reloader.refresh());
         reloader
     }
@@ -309,11 +323,9 @@ impl Reloader {
         let keys = Keys::of(self.data.dir(), &setup.owners, &self.options);
         let mut own = self.own_capabilities(setup, &keys);
         let (trusted_keys, mut servers) = (keys.describe(), setup.servers.clone());
+        let machine = &self.executor.machine;
         let taken = [own.as_slice(), &servers].concat();
-        let (added, bundles, mut facts) =
-            self.runner
-                .bundles
-                .offer(&setup.owners, &self.options, keys, &taken);
+        let (added, bundles, mut facts) = machine.bundles.offer(&setup.owners, &self.options, keys, &taken);
         let mut obstacles = setup.obstacles();
         obstacles.extend(
             added
@@ -339,21 +351,24 @@ impl Reloader {
             options: &self.options,
             entries: entries.iter().collect(),
         })
-        .with(self.runner.bundles.service_programs());
+        .with(machine.bundles.service_programs());
         let unavailable = [obstacles.clone(), programs.blocked_directories(entries)].concat();
         facts.extend(crate::facts::unavailable(&unavailable));
-        facts.extend(crate::streams::list_ports(&self.runner, &mut own));
-        self.runner.bundles.facts.set(facts);
+        facts.extend(crate::agent::streams::list_ports(&self.executor, &mut own));
+        machine.facts.set(facts);
         *self
-            .runner
+            .executor
             .programs
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = programs;
         let (checks, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|it| it.every.is_some());
         let fault = setup.faults.iter().find(|it| !it.is_absence);
-        crate::checks::Checks::set(&self.runner, checks, fault.map(|it| it.error.message.as_str()));
+        let on_trial = machine.bundles.checks_on_trial();
+        machine
+            .checks
+            .set(checks, &on_trial, fault.map(|it| it.error.message.as_str()));
         let announced = own.iter().map(announce).collect();
-        self.runner.slots.set(own);
+        self.executor.slots.set(own);
         self.servers.set(servers, announced, &self.data);
         self.servers.publish(&self.status);
         self.status.send_modify(|status| {

@@ -9,17 +9,18 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use palyra_host::error::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
+use crate::agent::setup;
+use crate::base::status::AgentStatus;
+use crate::base::sys;
 use crate::config::options::{self, Options};
-use crate::config::setup;
-use crate::connection::seeds;
-use crate::data_dir::KnownReplica;
-use crate::process::lock;
-use crate::process::service::{AgentStatus, StartConfig};
+use crate::data_dir::{DataDir, KnownReplica, lock};
+use crate::network::seeds;
+use crate::process::service::StartConfig;
 use crate::process::socket::{self, Answer, Question};
-use crate::{DataDir, Error, Kind, Result, sys};
 
 /// How long the restart waits for the cluster to accept the job's result. After a timeout the next agent reports the
 /// result, which is on disk.

@@ -7,34 +7,37 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use palyra_capability::measure::{self, Role};
+use palyra_capability::{Capability, UPGRADE};
+use palyra_host::error::{Error, Kind, Result};
 use palyra_proto::node::v1 as wire;
 use palyra_worker::files::open_append;
 use tokio::sync::{mpsc, watch};
 
+use crate::agent::connection::link::Link;
+use crate::agent::connection::registrar::Registrar;
+use crate::agent::connection::route::Route;
+use crate::agent::connection::transport;
+use crate::agent::setup::Setup;
 use crate::agent::{Agent, Shutdown};
-use crate::capability::Capability;
-use crate::capability::measure::{self, Role};
-use crate::config::options::{self, Options};
-use crate::config::setup::Setup;
-use crate::connection::link::Link;
-use crate::connection::network;
-use crate::connection::registrar::Registrar;
-use crate::connection::route::Route;
-use crate::connection::seeds;
-use crate::data_dir::{DataDir, KnownReplica, NodeRecord};
+use crate::base::status::AgentStatus;
+use crate::base::sys::{self, Signal, Signals, Started};
+use crate::config::options::{self};
+use crate::data_dir::lock::{DirLock, is_group_left, owner, record_owner};
+use crate::data_dir::{DataDir, NodeRecord};
 use crate::identity::credentials::{Credentials, TlsCredentials};
 use crate::jobs::Jobs;
-use crate::jobs::ledger::{Ledger, Started};
+use crate::jobs::executor::Executor;
+use crate::jobs::ledger::Ledger;
 use crate::jobs::mediation::Prompts;
-use crate::jobs::runner::Runner;
 use crate::mcp::Servers;
-use crate::process::lock::{DirLock, is_group_left, owner, record_owner};
-use crate::process::reload::Reloader;
-use crate::process::service::{AgentStatus, rotate};
+use crate::network::{self, seeds};
+use crate::process::reload::{Reloader, Reloads};
+use crate::process::service::rotate;
 use crate::process::{restart, socket};
-use crate::sys::{self, Signal, Signals};
 use crate::upgrade::{self, launcher, starts};
-use crate::{Error, Kind, Result};
+
+pub use crate::config::run::{RunConfig, WorkerConfig};
 
 /// How many times to retry the data directory's lock while a process other than an agent holds it.
 const LOCK_TRIES: u32 = 20;
@@ -43,32 +46,6 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 const RESTART_REQUESTS: usize = 16;
 /// How often the log's size is checked.
 const LOG_LOOK: Duration = Duration::from_secs(30);
-
-/// The parameters of [`run()`].
-#[derive(Debug, Clone, Default)]
-pub struct RunConfig {
-    /// The node's data directory; see [`crate::data_dir::default_dir`].
-    pub data_dir: PathBuf,
-    /// Options that extend `node.toml`. They are saved for the next start.
-    pub options: Options,
-    /// Additional replica addresses to try; see [`crate::replicas_at`].
-    pub replicas: Vec<KnownReplica>,
-    /// If set, the node must run as a worker.
-    pub worker: Option<WorkerConfig>,
-    /// If set, the node also runs an egress proxy.
-    pub proxy: Option<crate::egress::ProxyConfig>,
-    /// Set by [`crate::service::start`]. The agent starts a new session (`setsid`) so that it outlives the terminal.
-    pub detached: bool,
-}
-
-/// Where to find the worker's configuration and its warden program.
-#[derive(Debug, Clone, Default)]
-pub struct WorkerConfig {
-    /// The worker's configuration file. Default: `[worker]` in `node.toml`.
-    pub file: Option<PathBuf>,
-    /// The command that starts a warden. Default: the running executable.
-    pub warden: Option<palyra_worker::warden::supervise::Program>,
-}
 
 /// The reason why the agent exited successfully.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +63,9 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
     sys::become_agent(config.detached)?;
     let data = DataDir::open_mounted(&config.data_dir)?;
     #[cfg(target_os = "linux")]
-    if let Some(unit) = super::systemd::Unit::managed(&data).filter(|_| nix::unistd::geteuid().is_root()) {
+    if let Some(unit) =
+        crate::config::systemd::Unit::managed(&data).filter(|_| nix::unistd::geteuid().is_root())
+    {
         let (why, next) = (
             "an agent with a root runner does not run as root",
             format!("systemctl start {}", unit.name),
@@ -125,14 +104,14 @@ async fn serve(
     let (stop_agent, stop) = watch::channel(false);
     let prompts = Arc::new(Prompts::default());
     let (mut agent, reloader) = assemble(&data, &config, Arc::clone(&prompts), stop)?;
-    crate::bundles::trial::resume(&reloader.runner);
+    crate::bundles::trial::resume(&reloader.executor.machine);
     agent.jobs.resume();
-    upgrade::resume(&data, &config, &reloader.runner, &mut agent.jobs);
-    let (status, reloads) = (agent.status.subscribe(), reloader.runner.reloads.clone());
+    resume_upgrade(&data, &config, &mut agent.jobs);
+    let (status, reloads) = (agent.status.subscribe(), Reloads::of(&reloader));
     tokio::spawn(reloads.clone().follow(hangups));
     tokio::spawn(reloads.clone().await_directories());
     let _proxy = match &config.proxy {
-        Some(proxy) => Some(crate::egress::start(&data, proxy).await?),
+        Some(proxy) => Some(crate::roles::egress::start(&data, proxy).await?),
         None => None,
     };
     if !config.detached && !upgrade::is_child() {
@@ -148,7 +127,7 @@ async fn serve(
     let stopping = tokio::spawn(stop_when(
         signalled.clone(),
         restart,
-        Arc::clone(&reloader.runner),
+        Arc::clone(&reloader.executor),
         stop_agent.clone(),
     ));
     let answering = tokio::spawn(socket::serve(
@@ -196,15 +175,15 @@ enum Next {
 async fn stop_when(
     mut signalled: watch::Receiver<bool>,
     restart: impl Future<Output = Option<restart::Request>>,
-    runner: Arc<Runner>,
+    executor: Arc<Executor>,
     stop: watch::Sender<bool>,
 ) -> Option<Next> {
     let next = tokio::select! {
         _ = signalled.wait_for(|signalled| *signalled) => None,
         Some(restart) = restart => Some(Next::Restart(restart)),
-        () = runner.upgrades.handover.notified() => Some(Next::Launcher),
+        () = executor.upgrades.handover.notified() => Some(Next::Launcher),
     };
-    (runner.bundles.is_stopping).store(true, std::sync::atomic::Ordering::Relaxed);
+    (executor.machine.bundles.is_stopping).store(true, std::sync::atomic::Ordering::Relaxed);
     stop.send_replace(true);
     next
 }
@@ -265,11 +244,11 @@ fn assemble(
     stop: watch::Receiver<bool>,
 ) -> Result<(Agent, Arc<Reloader>)> {
     let mut record = paired_record(data)?;
-    let tolerance = crate::config::setup::tolerance_at_start(data, &config.options);
+    let tolerance = crate::agent::setup::tolerance_at_start(data, &config.options);
     let setup = Setup::read(data.dir(), data.config()?, &config.options, &tolerance)?;
     let link = Link::open(&setup, config)?;
     seeds::add(data, &mut record, &config.replicas)?;
-    let (transport, ways) = network::before_sessions(data, &setup, &record.replicas)?;
+    let (transport, ways) = transport::before_sessions(data, &setup, &record.replicas)?;
     let credentials = TlsCredentials::open(data)?;
     check_owner(&credentials, &record)?;
     let (ledger, left) = Ledger::open(&data.ledger_dir())?;
@@ -283,9 +262,9 @@ fn assemble(
         device_id: device_id.clone(),
         ..setup.registration.clone()
     };
-    let manager = crate::worker::open(data, &setup.owners, config, &device_id)?;
+    let manager = crate::roles::worker::open(data, &setup.owners, config, &device_id)?;
     let (servers, kept) = (Arc::<Servers>::default(), Arc::clone(&ledger));
-    let runner = Runner::new(
+    let executor = Executor::new(
         Vec::new(),
         Arc::clone(&servers),
         kept,
@@ -302,7 +281,7 @@ fn assemble(
         connection: setup.connection(),
         entries: Mutex::default(),
         setup: Mutex::new(setup),
-        runner: Arc::clone(&runner),
+        executor: Arc::clone(&executor),
         servers: Arc::clone(&servers),
         accepted: registrar.accepted(),
         status: status.clone(),
@@ -312,7 +291,7 @@ fn assemble(
         device_id: record.device_id.clone(),
         registration,
         registered: false,
-        jobs: Jobs::new(runner, ledger),
+        jobs: Jobs::new(executor, ledger),
         events: event_receiver,
         credentials: Box::new(credentials),
         route: Route::new(record.replicas.clone()),
@@ -329,7 +308,7 @@ fn assemble(
         why_no_quic: String::new(),
         fallback: String::new(),
         link,
-        facts: crate::facts::Reporter::new(Arc::clone(&reloader.runner.bundles.facts)),
+        facts: crate::facts::Reporter::new(Arc::clone(&reloader.executor.machine.facts)),
         manager,
     };
     Ok((agent, reloader))
@@ -430,8 +409,8 @@ pub fn ignores_hangup(status: &str) -> bool {
 #[cfg(target_os = "linux")]
 mod tests {
     use super::*;
-    use crate::process::lock::identify;
-    use crate::testing::Fifo;
+    use crate::base::testing::Fifo;
+    use crate::data_dir::lock::identify;
 
     #[test]
     fn ignored_sighup_is_detected_from_the_process_signal_mask() {
@@ -479,5 +458,13 @@ mod tests {
         let _lock = taken.unwrap();
         record_owner(&data).unwrap();
         assert_eq!(lock_data_dir(&data).await.err().unwrap().code, "N0107");
+    }
+}
+
+/// Takes over the job of an upgrade that an earlier process began.
+fn resume_upgrade(data: &DataDir, config: &RunConfig, jobs: &mut Jobs) {
+    let offered = jobs.executor.slots.get(UPGRADE).map(|slot| slot.capability);
+    if let Some(job) = upgrade::resume(data, config, &jobs.executor.upgrades, offered.as_deref()) {
+        jobs.assign(job);
     }
 }

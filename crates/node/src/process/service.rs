@@ -8,34 +8,42 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use palyra_capability as capability;
+use palyra_host::error::{Error, Kind, Result};
 use palyra_worker::config::GRACE_MAX_S;
 use palyra_worker::files::open_append;
 use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
+use crate::agent::{self, setup};
+use crate::base::sys;
 use crate::config::options::{self, Options};
-use crate::config::setup;
-use crate::connection::seeds;
-use crate::data_dir::KnownReplica;
-use crate::process::lock::{DirLock, owner};
-use crate::process::restart;
+use crate::data_dir::lock::{DirLock, owner};
+use crate::data_dir::{DataDir, KnownReplica};
+use crate::network::seeds;
 use crate::process::socket::{self, Answer, Question};
-use crate::{DataDir, Error, Kind, Result, agent, capability, sys};
+use crate::process::{boot, restart};
 
-pub use crate::process::installed::{Installed, Removed, Scope};
-pub(crate) use crate::process::installed::{RECORD, installed};
-pub use crate::process::reload::{Reloaded, reload};
+pub use crate::base::status::AgentStatus;
+pub use crate::config::run::STOP_WAIT;
+
 #[cfg(target_os = "linux")]
-use crate::process::systemd::Unit;
-pub use crate::sys::boot::{install, uninstall};
-pub use crate::sys::check_install;
+use crate::config::systemd::Unit;
+pub use crate::data_dir::installed::Installed;
+pub(crate) use crate::data_dir::installed::RECORD;
+pub use crate::data_dir::installed::Removed;
+pub use crate::data_dir::installed::Scope;
+pub(crate) use crate::data_dir::installed::installed;
+pub use crate::process::boot::check_install;
+pub use crate::process::boot::install;
+pub use crate::process::boot::uninstall;
+pub use crate::process::reload::Reloaded;
+pub use crate::process::reload::reload;
 
 /// The size at which the log is rotated, at startup and while the agent runs. Three old logs are kept.
 const LOG_LIMIT: u64 = 8 << 20;
 const OLD_LOGS: u32 = 3;
-/// How long to wait for a stopping agent before SIGKILL. The agent needs up to 5 s, plus 60 s for a worker's tools.
-pub const STOP_WAIT: Duration = Duration::from_secs(75);
 const _: () = assert!(STOP_WAIT.as_secs() > agent::GRACE.as_secs() + capability::MAX_GRACE.as_secs());
 const _: () = assert!(STOP_WAIT.as_secs() > agent::GRACE.as_secs() + GRACE_MAX_S);
 /// How long `start` waits for a newly started agent to connect to the cluster, or to exit because it is revoked.
@@ -52,93 +60,12 @@ pub struct StartConfig {
     pub data_dir: PathBuf,
     /// The binary to execute; usually `std::env::current_exe()`.
     pub program: PathBuf,
-    /// The agent's options. [`crate::remembered`] returns those of the last start.
+    /// The agent's options. [`crate::config::options::remembered`] returns those of the last start.
     pub options: Options,
-    /// Additional replica addresses to try; see [`crate::replicas_at`].
+    /// Additional replica addresses to try; see [`crate::network::seeds::replicas_at`].
     pub replicas: Vec<KnownReplica>,
     /// How long to wait until the agent answers on its socket.
     pub wait: Duration,
-}
-
-/// The status that a running agent reports on its socket.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgentStatus {
-    /// The process id.
-    pub pid: u32,
-    /// The time since the agent started.
-    pub uptime_ms: u64,
-    /// The node's id.
-    pub device_id: String,
-    /// The node's name as last reported by the cluster. Before the first connection, it is the name used for pairing.
-    pub name: String,
-    /// `connected`, `connecting`, `stopping`; `restarting` in the result of a [`restart()`] inside a job.
-    pub state: String,
-    /// The replica that holds the session; 0 when none.
-    pub replica_id: u64,
-    /// The address of the connected replica, or of the one being tried.
-    pub endpoint: String,
-    /// The session's epoch; 0 when none.
-    pub epoch: u64,
-    /// The session's transport: `quic`, `stream` (gRPC) or `poll`.
-    pub transport: String,
-    /// The way to the replica: `quic`, `tcp`, `proxy` or `websocket`.
-    #[serde(default)]
-    pub way: String,
-    /// The `HOST:PORT` of the HTTP proxy that the session goes through, or empty.
-    #[serde(default)]
-    pub proxy: String,
-    /// The way in use and why the better ones failed. Empty if the agent uses the transport that it prefers.
-    #[serde(default)]
-    pub fallback: String,
-    /// The link and its traffic.
-    #[serde(default)]
-    pub link: crate::LinkStatus,
-    /// When the last message from a replica arrived (Unix ms), or 0 if none has.
-    pub last_heard_at_ms: u64,
-    /// The ids of jobs that are running or waiting for a slot.
-    pub running: Vec<String>,
-    /// The ids of jobs that are waiting for the local user's decision.
-    pub mediation: Vec<String>,
-    /// Results that the control plane hasn't accepted yet.
-    pub unreported: Vec<String>,
-    /// The names of the node's capabilities.
-    pub capabilities: Vec<String>,
-    /// Capabilities whose program was not executable at the last start or reload, each with the reason.
-    #[serde(default)]
-    pub obstacles: Vec<String>,
-    /// Why the last reload changed nothing. Empty if it succeeded.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub reload_error: String,
-    /// Why the cluster lacks input schemas of this node. Empty if it has them all.
-    #[serde(default)]
-    pub schema_warning: String,
-    /// The node's MCP servers.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub mcp: Vec<crate::mcp::ServerStatus>,
-    /// The list of trusted keys or its problem, as of the last start, reload or installation. Empty if there is none.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub trusted_keys: String,
-    /// The bundles that this machine has or had.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub bundles: Vec<crate::bundles::BundleStatus>,
-    /// Hex SHA-256 of the certificate in use.
-    pub fingerprint: String,
-    /// When the certificate expires (Unix ms).
-    pub not_after_ms: u64,
-    /// The number of certificate renewals that the cluster has accepted.
-    #[serde(default)]
-    pub renewals: u64,
-    /// The time of the last successful renewal (Unix ms), or 0 if there was none since startup.
-    #[serde(default)]
-    pub renewed_at_ms: u64,
-    /// The last renewal's error, or empty if it succeeded.
-    #[serde(default)]
-    pub certificate_problem: String,
-    /// The last failure, empty when none.
-    pub last_error: String,
-    /// The worker's admission state and number of leases. Empty if the node is not a worker.
-    #[serde(default)]
-    pub worker: String,
 }
 
 /// The state of the background process.
@@ -163,7 +90,7 @@ pub async fn start(config: StartConfig) -> Result<AgentStatus> {
     if DirLock::agent(&data)?.is_none() {
         return Err(runs_already(&data)?);
     }
-    if std::env::var_os(super::installed::AT_BOOT).is_some() {
+    if std::env::var_os(crate::data_dir::installed::AT_BOOT).is_some() {
         let tolerance = setup::tolerance_at_start(&data, &config.options);
         setup::check_with(data.dir(), &config.options, &tolerance)?;
     } else {
@@ -200,7 +127,7 @@ async fn launch(data: &DataDir, config: StartConfig) -> Result<AgentStatus> {
     let log = open_append(&log_path)?;
     let begins_at = log.metadata().map(|meta| meta.len()).unwrap_or(0);
     // A service has no child to watch.
-    let mut child = match sys::start_service(data)? {
+    let mut child = match boot::start_service(data)? {
         true => None,
         false => Some(spawn(&config, data, log)?),
     };
@@ -216,7 +143,7 @@ async fn launch(data: &DataDir, config: StartConfig) -> Result<AgentStatus> {
         }
         let ended = match &mut child {
             Some(child) => child.try_wait(),
-            None => sys::service_exit(),
+            None => boot::service_exit(),
         };
         let ended = ended.map_err(|error| Error::io("watch", &config.program, &error))?;
         if let Some(status) = ended {
@@ -261,7 +188,7 @@ pub(crate) fn spawn(config: &StartConfig, data: &DataDir, log: File) -> Result<C
         .stdout(log)
         .stderr(errors)
         .kill_on_drop(false);
-    sys::spawn_detached(&mut command).map_err(|error| Error::io("start", &config.program, &error))
+    boot::spawn_detached(&mut command).map_err(|error| Error::io("start", &config.program, &error))
 }
 
 pub(super) fn kind_of(code: Option<i32>) -> Kind {
@@ -312,7 +239,7 @@ fn tail(log: &Path, from: u64) -> String {
 pub async fn stop(data_dir: &Path, wait: Duration) -> Result<Option<u32>> {
     let data = DataDir::open(data_dir)?;
     let running = owner(&data)?;
-    sys::stop_service(&data)?;
+    boot::stop_service(&data)?;
     let Some(pid) = running else {
         if DirLock::agent(&data)?.is_some() {
             return Ok(None);
@@ -446,7 +373,7 @@ pub async fn status(data_dir: &Path) -> Result<ServiceStatus> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::script;
+    use crate::base::testing::script;
 
     fn config(data: &DataDir, program: PathBuf) -> StartConfig {
         let data_dir = data.dir().to_path_buf();
@@ -509,7 +436,7 @@ mod tests {
         let data = DataDir::create(dir.path()).unwrap();
         let _lock = DirLock::agent(&data).unwrap().unwrap();
         // Record the test process as the agent, so a wrong stop would kill the test.
-        crate::process::lock::record_owner(&data).unwrap();
+        crate::data_dir::lock::record_owner(&data).unwrap();
         std::fs::write(data.dir().join("node.toml"), "colour = 1\n").unwrap();
         let config = config(&data, PathBuf::from("/bin/true"));
         let error = restart(config, Duration::from_secs(1)).await.unwrap_err();
@@ -525,9 +452,9 @@ mod tests {
         let data = DataDir::create(dir.path()).unwrap();
         let _lock = DirLock::agent(&data).unwrap().unwrap();
         // The lock is held, but the recorded start time is different.
-        let mut other = crate::process::lock::identify(std::process::id()).unwrap();
+        let mut other = crate::data_dir::lock::identify(std::process::id()).unwrap();
         other.ticks += 1;
-        data.write_json("run/agent.pid", &crate::process::lock::Owner(other), 0o644)
+        data.write_json("run/agent.pid", &crate::data_dir::lock::Owner(other), 0o644)
             .unwrap();
         assert_eq!(
             stop(data.dir(), Duration::from_secs(1)).await.unwrap_err().code,

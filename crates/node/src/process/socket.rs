@@ -6,19 +6,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use palyra_host::error::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
+use crate::base::status::AgentStatus;
+use crate::data_dir::DataDir;
 use crate::jobs::mediation::{Pending, Prompts};
+use crate::process::control::{self, Listener, Stream};
 use crate::process::reload::{Reloaded, Reloads, SETTLE};
 use crate::process::restart;
-use crate::process::service::AgentStatus;
-pub(crate) use crate::sys::control::bind;
-use crate::sys::control::{self, Listener, Stream};
-use crate::{DataDir, Error, Kind, Result};
+
+pub(crate) use crate::process::control::bind;
 
 const MAX_QUESTION: u64 = 64 * 1024;
 const MAX_ANSWER: u64 = 32 << 20;
@@ -280,15 +282,18 @@ mod tests {
             since_ms: 1,
             deadline_at_ms: 2,
         });
-        assert_eq!(crate::jobs::mediation::list(data.dir()).await.unwrap().len(), 1);
         assert_eq!(
-            crate::jobs::mediation::decide(data.dir(), "02", true)
+            crate::process::mediation::list(data.dir()).await.unwrap().len(),
+            1
+        );
+        assert_eq!(
+            crate::process::mediation::decide(data.dir(), "02", true)
                 .await
                 .unwrap_err()
                 .exit_code(),
             8
         );
-        crate::jobs::mediation::decide(data.dir(), "01", false)
+        crate::process::mediation::decide(data.dir(), "01", false)
             .await
             .unwrap();
         assert!(!asked.await.unwrap());

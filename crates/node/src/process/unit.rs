@@ -6,16 +6,19 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+use palyra_capability::sys::protected::default_keys;
+use palyra_host::error::{Error, Kind, Result};
 use palyra_host::files::{Folder, make_dir};
+use palyra_host::systemd::systemd_quote;
 use palyra_worker::files::write_atomic;
 
 use crate::bundles::Keys;
 use crate::config::options::Options;
-use crate::process::installed::{AT_BOOT, BOOT_SCRIPT};
-use crate::process::service::{Installed, RECORD, Removed, STOP_WAIT, Scope, StartConfig, installed};
-use crate::process::systemd::Unit;
-use crate::sys::protected::default_keys;
-use crate::{DataDir, Error, Kind, Result};
+use crate::config::run::STOP_WAIT;
+use crate::config::systemd::Unit;
+use crate::data_dir::DataDir;
+use crate::data_dir::installed::{AT_BOOT, BOOT_SCRIPT};
+use crate::process::service::{Installed, RECORD, Removed, Scope, StartConfig, installed};
 
 /// The unit's name, here and in the Debian package.
 const NAME: &str = "palyra-node.service";
@@ -31,7 +34,7 @@ const FIRST_LINE: &str = "# Made by `palyra node install`; remove it with `palyr
 /// Errors: the directory does not exist, permission is denied, or an unrelated file has the same path.
 pub fn install(config: &StartConfig, scope: Scope) -> Result<Installed> {
     let data = DataDir::open(&config.data_dir)?;
-    let systemd = crate::root::has_systemd();
+    let systemd = palyra_runner::has_systemd();
     let packaged = Unit::system(Unit::NAMES[1]);
     // A second unit for the package's directory would race with the package's own at every boot.
     if scope == Scope::System && Unit::all_for(data.dir()).contains(&packaged) {
@@ -178,7 +181,7 @@ pub fn uninstall(data_dir: &Path) -> Result<Option<Removed>> {
         next = format!("systemctl {user}stop palyra-node; systemctl {user}daemon-reload");
         disable(&made.path)?;
         forget_options(&made.path);
-        crate::root::manage::remove(&data, &Unit::system(Unit::NAMES[0]))?;
+        crate::process::manage::remove(&data, &Unit::system(Unit::NAMES[0]))?;
     }
     data.remove(RECORD)?;
     Ok(Some(Removed {
@@ -233,7 +236,7 @@ fn unit(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
 /// The line that makes the list of trusted keys read-only for a system unit, which runs as root. Without a list there
 /// is none, because the line also gives the programs a mount namespace of their own.
 fn protection(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
-    let owners = crate::root::config_for_root(data, data.config().unwrap_or_default());
+    let owners = crate::process::manage::config_for_root(data, data.config().unwrap_or_default());
     let keys = Keys::of(data.dir(), &owners, &config.options);
     if scope == Scope::User || !keys.is_configured() {
         return String::new();
@@ -276,22 +279,6 @@ fn command_line(
         .into_iter()
         .chain(options.iter().map(|option| option.as_os_str()));
     words.map(quote).collect::<Vec<_>>().join(" ")
-}
-
-pub(crate) fn systemd_quote(word: &OsStr) -> String {
-    let mut quoted = String::from("\"");
-    for symbol in word.to_string_lossy().chars() {
-        match symbol {
-            '"' | '\\' => quoted.extend(['\\', symbol]),
-            // Escape systemd's specifiers and variables.
-            '%' | '$' => quoted.extend([symbol, symbol]),
-            '\n' => quoted.push_str("\\n"),
-            // systemd also ends a line at a carriage return or a zero byte.
-            other if other.is_ascii_control() => quoted += &format!("\\x{:02x}", u32::from(other)),
-            other => quoted.push(other),
-        }
-    }
-    quoted + "\""
 }
 
 fn shell_quote(word: &OsStr) -> String {

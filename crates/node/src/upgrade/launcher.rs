@@ -9,11 +9,11 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use palyra_bundle::{Failure, Version};
-use serde::{Deserialize, Serialize};
+use palyra_capability::Program;
+use palyra_host::error::{Error, Result};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{ChildStderr, Command};
 use tokio::sync::watch;
@@ -21,49 +21,23 @@ use tokio::time::{sleep, timeout};
 
 use super::record::{Record, Stage, Trial};
 use super::starts;
-use crate::capability::Program;
+use crate::base::sys;
+use crate::base::version::LAUNCHED;
+use crate::base::version::Process;
 use crate::config::options;
-use crate::connection::{network, seeds};
-use crate::process::lock::DirLock;
-use crate::process::service::STOP_WAIT;
-use crate::{DataDir, Error, Result, RunConfig, sys};
+use crate::config::run::{RunConfig, STOP_WAIT};
+use crate::data_dir::DataDir;
+use crate::data_dir::lock::DirLock;
+use crate::network::{self, seeds};
 
-/// The environment variable that holds a [`Process`] as JSON, in an agent that a launcher has started.
-pub(crate) const VARIABLE: &str = "PALYRA_LAUNCHED";
+pub(crate) use crate::base::version::{THIS, VARIABLE};
+
 /// How long a version that has passed may wait for its jobs before it leaves the trial.
 pub(super) const LAST_JOBS: Duration = Duration::from_secs(10 * 60);
 /// How long a version that missed its time has to exit, before it is killed.
 const GRACE: Duration = Duration::from_secs(7);
 /// The most lines and bytes of the child's log that go into the job's error.
 const TAIL: (usize, usize) = (4, 1500);
-
-/// How this process came to run. Later releases keep the fields, as they keep those of the [`Record`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Process {
-    /// The path of the program that the owner installed.
-    pub(super) launcher: PathBuf,
-    /// That program's version.
-    pub(super) installed: Version,
-    /// This agent's version, as its bundle names it.
-    pub(super) version: Version,
-    /// Whether the launcher is waiting for this process.
-    pub(super) is_child: bool,
-}
-
-static LAUNCHED: LazyLock<Option<Process>> =
-    LazyLock::new(|| serde_json::from_str(&std::env::var(VARIABLE).ok()?).ok());
-/// Read at the start, because the path of a program whose file has been replaced can no longer be found.
-pub(super) static THIS: LazyLock<Process> = LazyLock::new(|| {
-    let own: Version = env!("CARGO_PKG_VERSION")
-        .parse()
-        .expect("the crate's version is valid");
-    LAUNCHED.clone().unwrap_or_else(|| Process {
-        launcher: std::env::current_exe().unwrap_or_default(),
-        installed: own.clone(),
-        version: own,
-        is_child: false,
-    })
-});
 
 /// How the launcher's part ended.
 enum End {

@@ -10,8 +10,8 @@ use std::time::Duration;
 use palyra_bundle::{Store, Version};
 
 use super::launcher;
-use crate::process::installed;
-use crate::{DataDir, Options};
+use crate::config::options::Options;
+use crate::data_dir::{DataDir, installed};
 
 /// The directory, in the data directory, that stands in for it.
 const SCRATCH: &str = "run/older";

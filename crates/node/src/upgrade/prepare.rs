@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use palyra_bundle::store::Installed;
 use palyra_bundle::{AGENT, Mode, Store, Verified, Version, code, platform};
+use palyra_capability::Outcome;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
 use super::launcher::THIS;
 use super::record::{DIR, Record, Release, Stage, Trial};
-use super::{change, failed, idle, obstacles, older, output, trial_time};
+use super::{Job, change, failed, idle, obstacles, older, output, trial_time};
 use crate::bundles::Keys;
 use crate::bundles::fetch::{DOWNLOADED, blocking, fetch, outcome};
-use crate::jobs::long::Job;
-use crate::jobs::runner::Outcome;
-use crate::{DataDir, root};
+use crate::data_dir::DataDir;
+use crate::runner_client;
 
 /// The time that a job needs beyond its trial: to stop the new version, start the old one and report.
 const MARGIN: Duration = Duration::from_secs(30);
@@ -44,7 +44,7 @@ pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
             format!("the agent's bundle is {AGENT}, not {name:?}"),
         ));
     }
-    if let Some(why) = job.runner.upgrades.refusal.get() {
+    if let Some(why) = job.context.refusal.get() {
         let message = format!("this node cannot be upgraded from the cluster, because {why}");
         return Err(refused(
             "N1310",
@@ -65,7 +65,7 @@ pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
     }
     admit(&record, &version, head.is_some())?;
     let (limit, latest) = times(&job, &data)?;
-    job.runner.reloads.check_next_start().await?;
+    job.context.machine.reloads.check_next_start().await?;
     prune(&record, &data);
     let stored = record.release(&version, &THIS.installed);
     let dir = stored.map_or(&version, |it| &it.version).as_str();
@@ -81,7 +81,7 @@ pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
         return Err(Outcome::failed("busy", message));
     }
     // The files may have changed during the download and the wait.
-    job.runner.reloads.check_next_start().await?;
+    job.context.machine.reloads.check_next_start().await?;
     if version < THIS.version {
         check_older(&job, &data, release.as_ref(), &version).await?;
     }
@@ -93,7 +93,7 @@ pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
         timeout_ms: u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
         starts: 0,
         stage: Stage::Started,
-        obstacles: obstacles(&job.runner.status.borrow())
+        obstacles: obstacles(&job.context.status.borrow())
             .into_iter()
             .map(|it| it.0)
             .collect(),
@@ -111,7 +111,7 @@ pub(super) async fn check_older(
     version: &Version,
 ) -> Result<(), Outcome> {
     let checked = match release.map_or(Ok(THIS.launcher.clone()), |it| it.intact(data)) {
-        Ok(program) => older::check(&program, version, data, &job.runner.reloads.options()).await,
+        Ok(program) => older::check(&program, version, data, &job.context.machine.reloads.options()).await,
         Err(why) => Err(why),
     };
     checked.map_err(|why| {
@@ -184,12 +184,12 @@ fn admit(record: &Record, version: &Version, has_bundle: bool) -> Result<(), Out
 /// Brings the job's version into its store, or checks the copy that is there.
 async fn install(job: &Job, data: &DataDir, store: Store, has_bundle: bool) -> Result<Release, Outcome> {
     let fetched = match has_bundle {
-        true => Some(fetch(job, &store, job.input()?).await?),
+        true => Some(fetch(job, &job.context.machine.bundles, &store, job.input()?).await?),
         false => None,
     };
     let (keys, has_runner) = (
-        job.runner.bundles.keys(),
-        root::Settings::of(data.dir()).is_some(),
+        job.context.machine.bundles.keys(),
+        palyra_runner::Settings::of(data.dir()).is_some(),
     );
     let (installed, verified) = blocking(move || {
         let installed = match &fetched {
@@ -219,7 +219,7 @@ async fn install(job: &Job, data: &DataDir, store: Store, has_bundle: bool) -> R
 
 /// Gives the running version to the root runner, if there is one and the version is not the installed one. Blocks.
 pub(super) fn upgrade_runner(data: &DataDir, keys: &Keys) -> palyra_bundle::Result<()> {
-    if THIS.version == THIS.installed || root::Settings::of(data.dir()).is_none() {
+    if THIS.version == THIS.installed || palyra_runner::Settings::of(data.dir()).is_none() {
         return Ok(());
     }
     let store = Store::at(&data.dir().join(DIR).join(THIS.version.as_str()));
@@ -227,7 +227,7 @@ pub(super) fn upgrade_runner(data: &DataDir, keys: &Keys) -> palyra_bundle::Resu
         .current(AGENT)?
         .ok_or_else(|| unusable("its files are gone"))?;
     let verified = keys.read()?.verify(&installed.head()?)?;
-    root::client::install(&verified, &installed.dir, Default::default())
+    runner_client::install(&verified, &installed.dir, Default::default())
 }
 
 fn release(data: &Path, installed: &Installed, verified: &Verified) -> palyra_bundle::Result<Release> {

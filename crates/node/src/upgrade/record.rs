@@ -6,9 +6,10 @@
 use std::path::PathBuf;
 
 use palyra_bundle::{Failure, Version};
+use palyra_host::error::{Error, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::{DataDir, Error, Result};
+use crate::data_dir::DataDir;
 
 /// The directory in the data directory that holds the record, and one directory for each version.
 pub(super) const DIR: &str = "upgrades";

@@ -13,7 +13,7 @@ use std::time::Duration;
 use palyra_bundle::Version;
 
 use super::launcher::THIS;
-use crate::DataDir;
+use crate::data_dir::DataDir;
 
 const FILE: &str = "upgrades/starts.json";
 /// How many starts in a row may crash. A single power cut or kill must not change the version.

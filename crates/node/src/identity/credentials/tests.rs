@@ -8,7 +8,7 @@ use palyra_pki::{Authority, Root, SpiffeId, TrustBundle, TrustDomain};
 use tonic::transport::Endpoint;
 
 use super::*;
-use crate::testing::fake::Replica;
+use crate::identity::fake::Replica;
 
 const DEVICE: &str = "01JD7ZA1B2C3D4E5F6G7H8J9K0";
 const CLUSTER: &str = "01JD7ZA1B2C3D4E5F6G7H8J9K1";

@@ -16,7 +16,7 @@ use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
 use zeroize::Zeroizing;
 
 use super::*;
-use crate::testing::fake::refusal;
+use crate::identity::fake::refusal;
 
 const CODE: &str = "01JD7ZA1B2C3D4E5F6G7H8J9K0";
 const PIN: &str = "4821 9034";

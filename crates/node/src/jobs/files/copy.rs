@@ -9,6 +9,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Component, Path, PathBuf};
 
+use palyra_capability::{Action, COPIED, Capability, Directory, Outcome};
 use palyra_client::blob::Source;
 use palyra_host::files::{keep_access, mode_of_copy};
 use serde::Deserialize;
@@ -16,9 +17,8 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use super::{Programs, Workspace};
-use crate::capability::{Action, COPIED, Capability, Directory};
-use crate::jobs::runner::{Outcome, Task};
-use crate::sys::beneath::Dir;
+use crate::base::sys::beneath::Dir;
+use crate::base::task::Task;
 
 /// The file in a workspace that names the directory of its temporary file, for the cleanup after a crash.
 const NOTE: &str = "target";

@@ -3,12 +3,13 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::capability::{Action, Capability};
+use palyra_capability::sys::protected::default_keys;
+use palyra_capability::{Action, Capability};
+use palyra_host::error::{Error, Kind, Result};
+
+use crate::base::sys::beneath::{system_data, system_programs};
 use crate::config::options::Options;
 use crate::data_dir::NodeConfig;
-use crate::sys::beneath::{system_data, system_programs};
-use crate::sys::protected::default_keys;
-use crate::{Error, Kind, Result};
 
 /// `path`, and each path that its chain of symbolic links leads to. Linux follows at most 40.
 pub(super) fn links(path: PathBuf) -> impl Iterator<Item = PathBuf> {
@@ -22,7 +23,7 @@ pub(super) fn resolve(path: &Path) -> PathBuf {
     let path = links(path).last().unwrap_or_default();
     let resolved = |known: &Path| {
         Some(
-            crate::sys::canonicalize(known)
+            crate::base::sys::canonicalize(known)
                 .ok()?
                 .join(path.strip_prefix(known).ok()?),
         )

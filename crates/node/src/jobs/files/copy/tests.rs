@@ -3,9 +3,11 @@
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::process::Command;
 
+use palyra_capability::load;
+
 use super::*;
-use crate::capability::{load, review};
 use crate::jobs::files::Machine;
+use crate::jobs::review::review;
 
 fn skip(what: &str) {
     io::Write::write_all(&mut io::stdout(), format!("skipped: {what}\n").as_bytes()).unwrap();
@@ -43,20 +45,21 @@ impl Bench {
 
     /// Starts as an agent would, and runs one job.
     fn put(&self, path: &str, name: &str) -> io::Result<u64> {
-        let options = crate::Options {
+        let options = crate::config::options::Options {
             capabilities: vec![self.at("caps.toml")],
             ..Default::default()
         };
-        let setup =
-            crate::config::setup::Setup::read(&self.at("data"), Default::default(), &options, &|_| false)
-                .unwrap();
         let entries = load(&options.capabilities).unwrap();
-        let programs = Programs::of(&Machine {
+        let machine = Machine {
             data: &self.at("data"),
-            owners: &setup.owners,
+            owners: &Default::default(),
             options: &options,
             entries: entries.iter().collect(),
-        });
+        };
+        for entry in &entries {
+            machine.check(entry).unwrap();
+        }
+        let programs = Programs::of(&machine);
         let real = self.at("exchange").canonicalize().unwrap();
         let listed = real.clone();
         let input: Input = serde_json::from_value(json!({ "path": path, "name": name })).unwrap();

@@ -1,0 +1,123 @@
+//! The standard capabilities: services, logs, packages and reboots. `standard.toml` defines them as ordinary entries,
+//! and `standard.sh` calls the system's own programs. Both are part of the agent, so an upgrade updates them.
+
+use toml::{Table, Value};
+
+use super::Entry;
+
+const SCRIPT: &str = include_str!("standard.sh");
+
+fn definitions() -> Table {
+    include_str!("standard.toml")
+        .parse()
+        .expect("standard.toml is valid")
+}
+
+fn takes_unit(name: &str) -> bool {
+    name.starts_with("service.") || name == "logs.read"
+}
+
+/// Whether the capability would stop the agent without the check that it can start again.
+fn stops_agent(name: &str, unit: &str) -> bool {
+    let own = ["palyra-node", "palyra-agent", "palyra-runner"];
+    ["service.stop", "service.restart"].contains(&name)
+        && own.iter().any(|it| unit.split(['.', '@']).next() == Some(it))
+}
+
+/// Makes `entry` call a function of the script, with its own arguments.
+pub(super) fn call(entry: &mut Entry, function: &str) {
+    entry.program = Some("/bin/sh".into());
+    entry
+        .args
+        .splice(0..0, ["-c", SCRIPT, "palyra", function].map(str::to_owned));
+    // The script executes only the system's programs, which are always protected.
+    entry.data_paths = vec!["/".into()];
+}
+
+/// The function and its arguments, if these are the arguments of a standard capability or check.
+#[must_use]
+pub fn standard_call(args: &[String]) -> Option<&[String]> {
+    args.get(3..).filter(|_| args[1] == SCRIPT)
+}
+
+/// Returns the spellings that a job may use for the listed units: with and without `.service`.
+fn spellings(name: &str, units: &[String]) -> Result<Vec<String>, String> {
+    let mut all = Vec::new();
+    for unit in units {
+        let is_plain = unit
+            .chars()
+            .all(|it| it.is_ascii_alphanumeric() || ":-_.\\@".contains(it));
+        if !is_plain || !unit.starts_with(char::is_alphanumeric) {
+            return Err(format!(
+                "{unit:?} is not the name of one unit, such as till or backup.timer"
+            ));
+        } else if stops_agent(name, unit) {
+            return Err(format!(
+                "{name} cannot list {unit}, because the machine might not come back"
+            ));
+        }
+        let short = unit.strip_suffix(".service").unwrap_or(unit);
+        let types = "automount device mount path scope slice socket swap target timer";
+        match types.split(' ').any(|it| short.ends_with(&format!(".{it}"))) {
+            true => all.push(unit.clone()),
+            false => all.extend([short.to_owned(), format!("{short}.service")]),
+        }
+    }
+    all.sort();
+    all.dedup();
+    Ok(all)
+}
+
+/// Returns the full entry for the owner's entry with `builtin = name`.
+pub(super) fn expand(mut given: Entry, name: &str) -> Result<Entry, String> {
+    let mut all = definitions();
+    let Some(Value::Table(mut definition)) = all.remove(name) else {
+        let others = [super::OPEN_URL, super::FILE_GET, super::FILE_PUT].into_iter();
+        let known = Vec::from_iter(
+            others
+                .chain(all.keys().map(String::as_str))
+                .map(|it| format!("{it:?}")),
+        );
+        return Err(format!("`builtin` must be {}, not {name:?}", known.join(", ")));
+    };
+    let params = definition.entry("params").or_insert(Table::new().into());
+    if let (true, Value::Table(params)) = (takes_unit(name), params) {
+        let units = spellings(name, &std::mem::take(&mut given.units))?;
+        if units.is_empty() {
+            return Err(format!("{name} needs a list of units, as in units = [\"till\"]"));
+        }
+        params.insert(
+            "unit".to_owned(),
+            Table::from_iter([("one_of".to_owned(), units.into())]).into(),
+        );
+    }
+    let mut entry: Entry = definition
+        .try_into()
+        .map_err(|error: toml::de::Error| error.to_string())?;
+    entry.timeout = given.timeout.take().or(entry.timeout);
+    entry.local_mediation = given.local_mediation.take();
+    if given != Entry::default() {
+        return Err(format!(
+            "{name} takes only `timeout`, `local_mediation` and, for a service or log, `units`"
+        ));
+    }
+    entry.name = Some(name.to_owned());
+    call(&mut entry, &name.replace('.', "_"));
+    Ok(entry)
+}
+
+/// The text of a capability file that enables each standard capability whose name is not `taken`.
+#[cfg(target_os = "linux")]
+pub fn file(units: &[String], taken: &[String]) -> Result<String, String> {
+    spellings("", units)?;
+    let mut text = "# `palyra-agent manage --units` replaces this file.\n".to_owned();
+    for name in definitions().keys().filter(|name| !taken.contains(name)) {
+        let units = Vec::from_iter(units.iter().filter(|unit| !stops_agent(name, unit)));
+        if !takes_unit(name) {
+            text += &format!("\n[[capability]]\nbuiltin = {name:?}\n");
+        } else if !units.is_empty() {
+            text += &format!("\n[[capability]]\nbuiltin = {name:?}\nunits = {units:?}\n");
+        }
+    }
+    Ok(text)
+}

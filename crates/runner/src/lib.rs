@@ -1,0 +1,330 @@
+//! The root runner, through which an unprivileged agent runs the capabilities and checks that have a `user`.
+//!
+//! systemd starts one runner for each connection to [`SOCKET`], in a unit of its own. `serve` is that process.
+//! The other public items are the protocol, and read-only views for the agent. The client and the installation are in
+//! `palyra-node`, on which this crate must not depend. docs/reference/runner.md describes the protocol.
+//!
+//! Invariants: the runner believes nothing that the agent says or stores; it takes definitions only from files that
+//! root alone can change, and from its own copies of bundles, whose signatures it has checked.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+#[cfg(target_os = "linux")]
+mod import;
+#[cfg(target_os = "linux")]
+mod secrets;
+#[cfg(target_os = "linux")]
+pub mod serve;
+pub mod services;
+#[cfg(target_os = "linux")]
+mod units;
+
+use std::path::{Path, PathBuf};
+
+use palyra_bundle::{Delivery, Installed, Store};
+use palyra_capability::sys::protected::{check_not_owned_by, check_owner};
+use palyra_capability::{Capability, Program, RunAs};
+use serde::{Deserialize, Serialize};
+
+/// Only root and the agent's group can connect.
+pub const SOCKET: &str = "/run/palyra-runner.sock";
+/// A file for each job, named by its id. The runner locks it while the job runs, and then writes the result into it.
+/// It is in memory, so that a job can clean up a full disk.
+const JOBS: &str = "/run/palyra-runner";
+const STORE: &str = "/var/lib/palyra-runner";
+/// The directory of the system's units.
+#[cfg(target_os = "linux")]
+pub const UNITS: &str = "/etc/systemd/system";
+/// The file with the runner's [`Settings`].
+pub const SETTINGS: &str = "/etc/palyra/runner.toml";
+/// The agent and the runner both read the `.toml` files in this directory.
+pub const DEFINITIONS: &str = "/etc/palyra/capabilities.d";
+/// The error on a machine without systemd.
+pub const NO_SYSTEMD: &str = "the root runner needs systemd, which this machine does not run";
+/// The next step after [`NO_SYSTEMD`].
+pub const WITHOUT_SYSTEMD: &str =
+    "leave out `user`, and run the agent as that user or let the capability call sudo";
+
+/// The contents of [`SETTINGS`].
+#[derive(Serialize, Deserialize)]
+pub struct Settings {
+    /// The agent that the runner serves.
+    pub data_dir: PathBuf,
+    /// The name of that agent's unit and user.
+    pub unit: String,
+    /// The capability files outside [`DEFINITIONS`].
+    pub capabilities: Vec<PathBuf>,
+    /// The owner's list of the keys that may sign bundles.
+    pub trusted_keys: PathBuf,
+}
+
+/// Whether systemd runs this machine.
+pub fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+impl Settings {
+    /// Reads the settings. Fails if the machine has no runner, or if another user than root could change them.
+    pub fn read() -> Result<Settings, String> {
+        let path = Path::new(SETTINGS);
+        if !has_systemd() {
+            return Err(format!("{NO_SYSTEMD}; {WITHOUT_SYSTEMD}"));
+        } else if !path.exists() {
+            return Err(
+                "this machine has no root runner; to install it: sudo palyra-agent manage".to_owned(),
+            );
+        }
+        check_owner(path, "root")?;
+        let text = palyra_host::text::read(path).map_err(|error| format!("{SETTINGS}: {error}"))?;
+        toml::from_str(&text).map_err(|error| format!("{SETTINGS}: {}", error.message()))
+    }
+
+    /// The settings, if the runner serves the agent in `data`.
+    pub fn of(data: &Path) -> Option<Settings> {
+        Settings::read().ok().filter(|it| it.data_dir == data)
+    }
+
+    /// Checks that only root and the job's own `user` can change its program, its directory and the files in its
+    /// arguments. Any other path that an argument mentions must be out of the reach of the agent's user and of
+    /// services.
+    fn check_program(&self, program: &Program, user: &str) -> Result<(), String> {
+        let dir = program.working_dir.as_deref().unwrap_or(Path::new("/"));
+        check_owner(&program.path, user)?;
+        if program.data_paths == [Path::new("/")] {
+            return Ok(());
+        }
+        let is_code = |path: &PathBuf| !program.data_paths.iter().any(|it| path.starts_with(dir.join(it)));
+        let scripts = program
+            .args
+            .iter()
+            .map(|it| dir.join(it))
+            .filter(|it| it.is_file());
+        let strict = scripts
+            .chain([dir.to_owned()])
+            .filter(is_code)
+            .map(|it| check_owner(&it, user));
+        // The agent's own variables, such as its HOME, are not those of the job.
+        let mentioned = palyra_capability::mentions(
+            &Program {
+                env: Vec::new(),
+                ..program.clone()
+            },
+            dir,
+        );
+        let others = mentioned
+            .into_iter()
+            .filter(|it| is_code(it) && user != self.unit);
+        let checked: Result<(), String> = strict
+            .chain(
+                others.map(|it| check_not_of_service(&it).and_then(|()| check_not_owned_by(&it, &self.unit))),
+            )
+            .collect();
+        checked.map_err(|why| format!("{why}, or list it in `data_paths` if it holds no code"))
+    }
+
+    /// All capability files that the runner reads.
+    pub fn files(&self) -> Vec<PathBuf> {
+        with_definitions(self.capabilities.clone())
+    }
+}
+
+/// Refuses a path in the directories in which services write. Their users exist only while they run.
+fn check_not_of_service(path: &Path) -> Result<(), String> {
+    let is_below = |dir: &str| path.starts_with(Path::new(dir).join(crate::services::DIRECTORY));
+    match ["/var/lib", "/var/lib/private", "/run"].into_iter().any(is_below) {
+        true => Err(format!(
+            "a service can change {}; keep it where only root can write",
+            path.display()
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Appends the files in [`DEFINITIONS`], in the order of their names.
+pub fn with_definitions(mut files: Vec<PathBuf>) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(DEFINITIONS).into_iter().flatten().flatten();
+    let shown = entries.filter(|it| !it.file_name().as_encoded_bytes().starts_with(b"."));
+    let mut found = Vec::from_iter(shown.map(|it| it.path()));
+    found
+        .retain(|it| it.extension().is_some_and(|it| it.eq_ignore_ascii_case("toml")) && !files.contains(it));
+    found.sort();
+    files.extend(found);
+    files
+}
+
+/// The second line of a connection. Later releases keep these forms, because an older runner installs a newer one.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Request {
+    /// Runs a job or a check.
+    Run(Run),
+    /// Stops the job with this id.
+    Cancel(String),
+    /// A bundle's head of this size follows, and then the contents of its files.
+    Install(u64),
+    /// Removes the bundle with this name.
+    Remove(String),
+    /// Selects the version whose services run.
+    Activate(Activate),
+    /// Like `Install`, with the bundle's configuration.
+    Deploy(u64, Delivery),
+    /// Deletes the values of these secrets of this bundle.
+    Forget(String, Vec<String>),
+}
+
+/// Says which version of a bundle the agent runs. The runner ends its trial of any other, and starts the services.
+#[derive(Serialize, Deserialize)]
+pub struct Activate {
+    /// The bundle's name.
+    pub name: String,
+    /// The manifest's digest. `None` if the agent has no version that needs the runner.
+    pub digest: Option<String>,
+    /// The digest of its configuration.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub config: String,
+    /// Whether the version is past its trial.
+    pub is_healthy: bool,
+    /// Whether to restore a unit of this version that somebody has edited, stopped or disabled.
+    pub repairs: bool,
+    /// How long the services may postpone their stop.
+    pub wait_ms: u32,
+}
+
+impl Activate {
+    /// The request that stops the services of a bundle.
+    pub fn none(name: &str, wait: std::time::Duration) -> Activate {
+        Activate {
+            name: name.to_owned(),
+            digest: None,
+            config: String::new(),
+            is_healthy: true,
+            repairs: false,
+            wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
+        }
+    }
+}
+
+/// A job or a check to run. The runner looks up the definition itself.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Run {
+    /// The capability's name.
+    pub capability: String,
+    /// The job's JSON input.
+    pub input: String,
+    /// The name and the manifest's digest of the bundle that defines the capability.
+    pub bundle: Option<(String, String)>,
+    /// Empty for a check, whose result is not stored.
+    pub job: String,
+    /// The node's id.
+    pub device: String,
+    /// The time until the job's deadline.
+    pub remaining_ms: Option<u32>,
+}
+
+/// The file of a job in [`JOBS`]. `None` if the id is not one.
+pub fn job_file(id: &str) -> Option<PathBuf> {
+    let is_id = (1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    is_id.then(|| Path::new(JOBS).join(id))
+}
+
+/// Whether the runner has started this job since the machine booted.
+pub fn has_job(id: &str) -> bool {
+    job_file(id).is_some_and(|file| file.exists())
+}
+
+fn store() -> Store {
+    Store::at(Path::new(STORE))
+}
+
+/// The runner's current and kept copies of a bundle.
+pub fn copies(name: &str) -> Vec<Installed> {
+    [store().current(name), store().previous(name)]
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect()
+}
+
+/// Whether the runner has a copy of this version of the agent.
+pub fn has_agent(version: &palyra_bundle::Version) -> bool {
+    copies(palyra_bundle::AGENT)
+        .iter()
+        .any(|it| it.version == *version)
+}
+
+fn copy_of((name, digest): &(String, String)) -> Result<Installed, String> {
+    let found = copies(name).into_iter().find(|it| it.digest == *digest);
+    found.ok_or_else(|| format!("the root runner lacks this version of {name}; install the bundle again"))
+}
+
+/// Predicts why the runner would refuse a capability, as far as the agent's user can tell.
+fn predict(user: &RunAs, program: &Program) -> Result<(), String> {
+    let settings = Settings::read()?;
+    if let Some(bundle) = &user.bundle {
+        return copy_of(bundle).and_then(|_| check_owner(Path::new(STORE), &user.name));
+    } else if !settings.files().contains(&user.file) {
+        return Err(format!(
+            "the root runner does not read {}; move the entry to {DEFINITIONS}",
+            user.file.display()
+        ));
+    }
+    check_owner(&user.file, "root").and_then(|()| settings.check_program(program, &user.name))
+}
+
+/// Explains why this capability's `program` cannot be started, or returns `None` if no problem is found.
+pub fn obstacle(capability: &Capability, program: &Program) -> Option<String> {
+    capability
+        .user
+        .as_ref()
+        .map_or_else(|| program.obstacle(), |user| predict(user, program).err())
+}
+
+/// The runner's copy of the agent's `own`, if it needs one. The inner value is `None` if that is missing.
+pub fn counterpart(data: &Path, own: &Installed) -> Option<Option<Installed>> {
+    let is_needed = Settings::of(data).is_some() && own.head().is_ok_and(|it| it.manifest().needs_runner());
+    is_needed.then(|| copies(&own.name).into_iter().find(|it| it.digest == own.digest))
+}
+
+/// Whether the units of the runner's copy are as the runner wrote them. Blocks.
+pub fn has_units(copy: &Installed) -> bool {
+    #[cfg(target_os = "linux")]
+    return units::are_intact(copy);
+    #[cfg(not(target_os = "linux"))]
+    copy.head().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_and_requests_keep_their_formats() {
+        let settings = include_str!("../tests/golden/runner.toml");
+        assert_eq!(
+            toml::to_string(&toml::from_str::<Settings>(settings).unwrap()).unwrap(),
+            settings
+        );
+        for line in include_str!("../tests/golden/runner.jsonl").lines() {
+            assert_eq!(
+                serde_json::to_string(&serde_json::from_str::<Request>(line).unwrap()).unwrap(),
+                line
+            );
+        }
+    }
+
+    #[test]
+    fn job_cannot_name_the_files_of_a_service() {
+        let is_refused = |path: &str| check_not_of_service(Path::new(path)).is_err();
+        assert!(is_refused("/var/lib/palyra-apps/shop.web/hook.sh") && !is_refused("/var/lib/shop/hook.sh"));
+    }
+
+    #[test]
+    fn job_id_cannot_name_a_path() {
+        assert!(
+            ["", "..", "/etc/passwd", "a/b", "a.cancel"]
+                .into_iter()
+                .all(|id| job_file(id).is_none())
+        );
+    }
+}

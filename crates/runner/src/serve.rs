@@ -1,0 +1,255 @@
+//! The root runner's process, which serves the one connection on its standard input.
+//!
+//! Invariants: a job runs to its end whether or not the agent still listens; its result is in its file before the
+//! agent gets it.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use palyra_bundle::{AGENT, CAPABILITIES_FILE, Delivery, Version};
+use palyra_capability::log::Lines;
+use palyra_capability::sys::Signals;
+use palyra_capability::sys::protected::{account, check_owner};
+use palyra_capability::{
+    self as capability, Action, Capability, MAX_OUTPUT, Outcome, Stop, deadline_in, exec, give_settings,
+};
+use palyra_host::error::{Error, Result};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::{DEFINITIONS, JOBS, Request, Run, SOCKET, Settings, copies, copy_of, import, job_file};
+
+/// The version of the runner. It is set for jobs, and for an upgraded runner, which must not choose a version again.
+const VERSION: &str = "PALYRA_RUNNER_VERSION";
+pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// How long the agent may leave the runner waiting for the rest of a request.
+pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+/// An agent collects its jobs as it starts, so when it starts another job, results of this age have been collected.
+const KEPT: Duration = Duration::from_secs(10 * 60);
+const POLL: Duration = Duration::from_millis(200);
+
+/// Serves the connection.
+///
+/// Errors: standard input is not a connection.
+pub async fn run() -> Result<()> {
+    let unusable =
+        |error: io::Error| Error::internal(format!("only palyra-runner.socket starts the runner: {error}"));
+    let stream = UnixStream::from(io::stdin().as_fd().try_clone_to_owned().map_err(unusable)?);
+    stream.set_read_timeout(Some(PATIENCE)).map_err(unusable)?;
+    stream.set_write_timeout(Some(PATIENCE)).map_err(unusable)?;
+    if std::env::var_os(VERSION).is_none() {
+        // A larger buffer would take a part of the request from the next program.
+        let mut line = String::new();
+        let _ = BufReader::with_capacity(1, &stream)
+            .take(256)
+            .read_line(&mut line);
+        launch(line.trim().parse().ok());
+    }
+    let outcome = respond(&stream).await.unwrap_or_else(|why| {
+        tracing::warn!("refused a request: {}", why.escape_debug());
+        Outcome::rejected("runner_refused", why)
+    });
+    let result = serde_json::to_string(&outcome.into_result("")).unwrap_or_default();
+    // If the agent has stopped, the next one reads the job's file.
+    let _ = (&stream).write_all(format!("\0{result}\n").as_bytes());
+    Ok(())
+}
+
+/// Replaces this process with the upgraded runner. Like the agent, the runner can go back by one version, and does so
+/// when the agent has.
+fn launch(agent: Option<Version>) {
+    let installed: Option<Version> = env!("CARGO_PKG_VERSION").parse().ok();
+    let mut newer = copies(AGENT);
+    newer.retain(|it| Some(&it.version) > installed.as_ref());
+    let same = newer.iter().find(|it| Some(&it.version) == agent.as_ref());
+    if let Some(copy) = same
+        .or(newer.first())
+        .filter(|_| agent != installed || newer.len() > 1)
+    {
+        let error = command(&copy.dir.join(AGENT), copy.version.as_str()).exec();
+        tracing::error!(%error, "version {} cannot start, so the installed one runs", copy.version);
+    }
+}
+
+/// The command for an upgraded runner, which reads a request without the line of the version.
+pub(super) fn command(program: &Path, version: &str) -> std::process::Command {
+    let mut command = std::process::Command::new(program);
+    command.args(["node", "runner"]).env(VERSION, version);
+    command
+}
+
+async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, String> {
+    let (settings, mut from, mut line) = (Settings::read()?, BufReader::new(stream), Vec::new());
+    let _ = from
+        .by_ref()
+        .take(4 * MAX_OUTPUT as u64)
+        .read_until(b'\n', &mut line);
+    let unwritable = |error: io::Error| format!("cannot write in {JOBS}: {error}");
+    fs::create_dir_all(JOBS).map_err(unwritable)?;
+    match serde_json::from_slice(&line).map_err(|error| format!("the request is invalid: {error}"))? {
+        Request::Run(request) => {
+            let file = job_file(&request.job)
+                .map(|path| claim(&path))
+                .transpose()
+                .map_err(unwritable)?;
+            let outcome = execute(&settings, &request, stream).await;
+            let outcome = outcome.unwrap_or_else(|why| Outcome::rejected("runner_refused", why));
+            if let Some((mut file, result)) = file.zip(outcome.clone().into_result(&request.job)) {
+                let (name, job) = (request.capability.escape_debug(), &request.job);
+                tracing::info!("job {job} of {name}: {} {}", result.outcome, result.error_code);
+                let _ = file.write_all(&serde_json::to_vec(&result).unwrap_or_default());
+            }
+            return Ok(outcome);
+        }
+        Request::Cancel(id) => {
+            fs::write(
+                job_file(&id).ok_or("the id is invalid")?.with_extension("cancel"),
+                "",
+            )
+            .map_err(unwritable)?;
+        }
+        Request::Install(size) => import::install(&settings, size, &Delivery::default(), &mut from)?,
+        Request::Deploy(size, delivery) => import::install(&settings, size, &delivery, &mut from)?,
+        Request::Forget(name, sources) => import::forget(&settings, &name, &sources)?,
+        Request::Remove(name) => import::remove(&settings, &name)?,
+        Request::Activate(request) => {
+            // It may wait for a lock, which needs the runtime's timers.
+            let done = tokio::task::spawn_blocking(move || import::activate(&settings, &request)).await;
+            done.map_err(|error| error.to_string())??;
+        }
+    }
+    Ok(Outcome::Succeeded(Vec::new()))
+}
+
+/// Deletes old results, and returns the locked, empty file of a job. Waits for an earlier attempt of the job.
+fn claim(path: &Path) -> io::Result<File> {
+    for entry in fs::read_dir(JOBS)?.flatten() {
+        let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+        if age() > Some(KEPT) && File::open(entry.path()).is_ok_and(|it| it.try_lock().is_ok()) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+    let file = File::options().append(true).create(true).mode(0o640).open(path)?;
+    file.lock()?;
+    std::os::unix::fs::fchown(&file, None, Some(fs::metadata(SOCKET)?.gid()))?;
+    file.set_len(0).map(|()| file)
+}
+
+/// Finds a definition. The second value keeps its bundle's files and settings from being deleted.
+fn find(settings: &Settings, request: &Run) -> std::result::Result<(Capability, Vec<File>), String> {
+    let (mut files, mut pin, mut ignored) = (settings.files(), Vec::new(), String::new());
+    let mut source = None;
+    if let Some(bundle) = &request.bundle {
+        let copy = copy_of(bundle)?;
+        let opened = [File::open(&copy.dir), File::open(copy.settings_file())];
+        pin.extend(opened.into_iter().flatten().filter(|it| it.lock_shared().is_ok()));
+        files = vec![copy.dir.join(CAPABILITIES_FILE)];
+        source = Some((import::verify(settings, copy.head())?, copy));
+    }
+    files.retain(|file| {
+        check_owner(file, "root")
+            .map_err(|why| ignored = format!("; {why}"))
+            .is_ok()
+    });
+    let (name, (all, faults)) = (&request.capability, capability::load_usable(&files));
+    match (
+        all.into_iter().find(|it| it.name == *name),
+        faults.into_iter().find(|it| it.name == *name),
+    ) {
+        (Some(mut found), _) => {
+            source.inspect(|(manifest, copy)| give_settings(&mut found, manifest, copy));
+            Ok((found, pin))
+        }
+        (None, Some(fault)) => Err(fault.error.message),
+        (None, None) => Err(format!(
+            "the root runner has no definition of {name} in {DEFINITIONS}{ignored}"
+        )),
+    }
+}
+
+async fn execute(
+    settings: &Settings,
+    request: &Run,
+    stream: &UnixStream,
+) -> std::result::Result<Outcome, String> {
+    let (capability, _pin) = find(settings, request)?;
+    let (Action::Program(program), Some(user)) = (&capability.action, &capability.user) else {
+        return Err(format!(
+            "{} has no `user`, so the root runner does not run it",
+            capability.name
+        ));
+    };
+    let (program, input) = capability.bind(program, request.input.as_bytes())?;
+    settings.check_program(&program, &user.name)?;
+    let account = account(&user.name)?;
+    let switch = format!(
+        "setpriv --reuid={} --regid={} --init-groups --",
+        account.uid, account.gid
+    );
+    let switch = Vec::from_iter(switch.split(' ').filter(|_| !account.uid.is_root()));
+    let version = std::env::var(VERSION).unwrap_or(env!("CARGO_PKG_VERSION").to_owned());
+    let environment = [
+        ("PATH", PATH),
+        ("HOME", account.dir.to_str().unwrap_or("/")),
+        ("USER", &account.name),
+        ("LOGNAME", &account.name),
+        (
+            "PALYRA_DISPATCH_ID",
+            job_file(&request.job).map_or("", |_| &request.job),
+        ),
+        ("PALYRA_CAPABILITY", &capability.name),
+        (
+            "PALYRA_DEVICE_ID",
+            job_file(&request.device).map_or("", |_| &request.device),
+        ),
+        (VERSION, &version),
+    ];
+    let signals = Signals::new(false).map_err(|error| error.to_string())?;
+    let (stop, mut stopped) = watch::channel(None);
+    tokio::spawn(watch_for_stop(request.job.clone(), signals, stop));
+    // The log is dropped while the agent does not read, so that the program never waits for it.
+    let live = stream
+        .set_nonblocking(true)
+        .and_then(|()| stream.try_clone())
+        .map_err(|error| error.to_string())?;
+    let output = Arc::new(Mutex::new(Lines::default()));
+    let kept = Arc::clone(&output);
+    let run = exec::Run {
+        prefix: &switch,
+        input: &input,
+        deadline: deadline_in(request.remaining_ms.map_or(u64::MAX, u64::from)),
+        extra_env: &environment,
+        on_reboot: capability.reboots.then_some(&|| ()),
+        log: Arc::new(move |piece| {
+            kept.lock().unwrap_or_else(PoisonError::into_inner).write(piece);
+            let _ = (&live).write_all(&Vec::from_iter(piece.iter().copied().filter(|byte| *byte != 0)));
+        }),
+        ..exec::Run::of(&capability, &program, Path::new("/"))
+    };
+    let result = exec::run(run, &mut stopped, drop).await.into_result(&request.job);
+    let _ = stream.set_nonblocking(false);
+    Ok(result.map_or(Outcome::Detached, |mut result| {
+        result.log_tail = output.lock().unwrap_or_else(PoisonError::into_inner).tail();
+        Outcome::Stored(Box::new(result))
+    }))
+}
+
+/// Stops the job when it is cancelled, or when systemd stops its unit.
+async fn watch_for_stop(job: String, mut signals: Signals, stop: watch::Sender<Option<Stop>>) {
+    let cancelled = async {
+        while !job_file(&job).is_some_and(|it| it.with_extension("cancel").exists()) {
+            sleep(POLL).await;
+        }
+    };
+    stop.send_replace(Some(tokio::select! {
+        () = cancelled => Stop::Cancelled,
+        _ = signals.next() => Stop::Agent,
+    }));
+}

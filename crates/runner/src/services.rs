@@ -1,0 +1,87 @@
+//! The names and locks of the services of bundles, which the root runner installs as units.
+//!
+//! systemd creates a service's runtime directory as it starts, and deletes it as it stops. That directory therefore
+//! identifies one run of the service, and it is also the lock with which the application postpones a restart.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use palyra_capability::MAX_TIMEOUT;
+use tokio::time::{Instant, sleep};
+
+/// The directory, below `/run` and `/var/lib`, that has a directory for each service.
+pub const DIRECTORY: &str = "palyra-apps";
+const POLL: Duration = Duration::from_millis(200);
+
+/// The name of a service's directories. A bundle's name has no dot, so no two services share one.
+pub fn label(bundle: &str, service: &str) -> String {
+    format!("{bundle}.{service}")
+}
+
+/// The name of the unit for a [`label`].
+pub fn unit(label: &str) -> String {
+    format!("palyra-app-{label}.service")
+}
+
+fn runtime() -> PathBuf {
+    Path::new("/run").join(DIRECTORY)
+}
+
+/// A number that is different for each run of the service; `None` while it does not run.
+pub fn instance(label: &str) -> Option<u64> {
+    let found = fs::metadata(runtime().join(label)).ok()?;
+    #[cfg(unix)]
+    return Some(std::os::unix::fs::MetadataExt::ino(&found));
+    #[cfg(not(unix))]
+    Some(found.len())
+}
+
+/// The time for which applications may postpone one disruption.
+pub struct Postponement {
+    /// The start of the labels of the services that it affects.
+    prefix: String,
+    until: Instant,
+}
+
+impl Postponement {
+    /// Starts the time, for the services of one bundle or for all.
+    pub fn new(bundle: Option<&str>, left: Duration) -> Postponement {
+        Postponement {
+            prefix: bundle.map(|name| label(name, "")).unwrap_or_default(),
+            until: Instant::now() + left.min(MAX_TIMEOUT),
+        }
+    }
+
+    /// The time that remains.
+    pub fn left(&self) -> Duration {
+        self.until - Instant::now()
+    }
+
+    /// Takes the locks of all the services, or returns the label of one that is busy.
+    fn try_lock(&self) -> Result<Vec<File>, String> {
+        let entries = fs::read_dir(runtime()).into_iter().flatten().flatten();
+        let labels = entries.filter_map(|it| it.file_name().into_string().ok());
+        let open = |label: String| Some((File::open(runtime().join(&label)).ok()?, label));
+        let dirs = labels.filter(|it| it.starts_with(&self.prefix)).filter_map(open);
+        dirs.map(|(dir, label)| dir.try_lock().map(|()| dir).map_err(|_| label))
+            .collect()
+    }
+
+    /// Waits until no application holds its lock, or the time is over, and tells `report` for which one it waits. The
+    /// applications cannot take their locks while the result is kept.
+    pub async fn wait(&self, report: impl Fn(&str)) -> Vec<File> {
+        let mut reported = String::new();
+        loop {
+            match self.try_lock() {
+                Ok(locks) => return locks,
+                Err(_) if Instant::now() >= self.until => return Vec::new(),
+                Err(label) if label != reported => {
+                    report(&format!("waiting until the service {label} releases its lock"));
+                    reported = label;
+                }
+                Err(_) => sleep(POLL).await,
+            }
+        }
+    }
+}
