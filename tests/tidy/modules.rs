@@ -1,6 +1,6 @@
-//! Checks the imports between the modules of `control`, `server` and `state`, by reading their source text.
+//! Checks the imports between the modules of `control`, `server`, `node` and `state`, by reading their source text.
 //!
-//! The layers of `control` and `server` import only downwards, the core of `control` and `state` does not use the
+//! The layers of the first three import only downwards, the core of `control` and `state` does not use the
 //! extras, and new extras in `control` use `Handle` instead of `Control`. The lists of exceptions may only shrink.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +25,25 @@ const SERVER_LAYERS: &[&str] = &[
     "telemetry",
     "handlers",
     "app",
+];
+
+/// The layers of `node`, lowest first.
+const NODE_LAYERS: &[&str] = &[
+    "base",
+    "data_dir",
+    "config",
+    "network",
+    "identity",
+    "mcp",
+    "facts",
+    "runner_client",
+    "checks",
+    "bundles",
+    "roles",
+    "upgrade",
+    "jobs",
+    "agent",
+    "process",
 ];
 
 /// Files that list every domain, and so may name any extra.
@@ -208,6 +227,12 @@ fn control_layers_import_only_downwards() {
 #[test]
 fn server_layers_import_only_downwards() {
     let upward = upward_imports("server", SERVER_LAYERS);
+    assert_eq!(upward, [], "move the item to a lower layer");
+}
+
+#[test]
+fn node_layers_import_only_downwards() {
+    let upward = upward_imports("node", NODE_LAYERS);
     assert_eq!(upward, [], "move the item to a lower layer");
 }
 
