@@ -405,6 +405,14 @@ pub fn ignores_hangup(status: &str) -> bool {
         .is_some_and(|mask| mask & 1 == 1)
 }
 
+/// Takes over the job of an upgrade that an earlier process began.
+fn resume_upgrade(data: &DataDir, config: &RunConfig, jobs: &mut Jobs) {
+    let offered = jobs.executor.slots.get(UPGRADE).map(|slot| slot.capability);
+    if let Some(job) = upgrade::resume(data, config, &jobs.executor.upgrades, offered.as_deref()) {
+        jobs.assign(job);
+    }
+}
+
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests {
@@ -458,13 +466,5 @@ mod tests {
         let _lock = taken.unwrap();
         record_owner(&data).unwrap();
         assert_eq!(lock_data_dir(&data).await.err().unwrap().code, "N0107");
-    }
-}
-
-/// Takes over the job of an upgrade that an earlier process began.
-fn resume_upgrade(data: &DataDir, config: &RunConfig, jobs: &mut Jobs) {
-    let offered = jobs.executor.slots.get(UPGRADE).map(|slot| slot.capability);
-    if let Some(job) = upgrade::resume(data, config, &jobs.executor.upgrades, offered.as_deref()) {
-        jobs.assign(job);
     }
 }
