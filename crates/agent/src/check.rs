@@ -86,6 +86,9 @@ struct CheckedView {
     /// For a tool of an MCP server, the server's name for it.
     #[serde(skip_serializing_if = "String::is_empty")]
     tool: String,
+    /// For a check with `http` or `tcp`, its URL without the query, or its address.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    probe: String,
     /// For an MCP server, its tools that are not offered.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     not_offered: Vec<String>,
@@ -106,6 +109,7 @@ impl From<Reviewed> for CheckedView {
             program: PathBuf::new(),
             args: Vec::new(),
             tool: String::new(),
+            probe: String::new(),
             not_offered: Vec::new(),
             warnings: reviewed.warnings,
         };
@@ -125,6 +129,7 @@ impl From<Reviewed> for CheckedView {
                     (view.program, view.args) = (server.command.path, server.command.args);
                 }
                 Action::McpTool { tool, .. } => view.tool = tool,
+                Action::Probe(probe) => view.probe = probe.to_string(),
                 Action::Port(_) => (view.effect, view.timeout_ms) = (String::new(), 0),
                 Action::Builtin(_) | Action::OpenUrl | Action::Copy { .. } => {}
             }
@@ -177,6 +182,9 @@ impl Record for CheckedView {
         column("EFFECT").cell(|row, _| row.effect.clone()),
         column("TIMEOUT").cell(|row, _| or_dash((row.timeout_ms > 0).then(|| span(row.timeout_ms)))),
         text("PROGRAM").cell(|row, _| {
+            if !row.probe.is_empty() {
+                return format!("probe {}", row.probe);
+            }
             if !row.tool.is_empty() {
                 return format!("tool {}", row.tool);
             }

@@ -382,11 +382,7 @@ fn judge(end: End, output: &[u8], tail: &[u8], run: &Run<'_>, stopped: &Stopped)
         } else {
             output
         };
-        return Outcome::Succeeded(
-            serde_json::json!([code, String::from_utf8_lossy(text)])
-                .to_string()
-                .into_bytes(),
-        );
+        return Outcome::of_check(code, &String::from_utf8_lossy(text));
     }
     if status.code() == Some(TEMPORARY) {
         let message = format!("{path}: exit code {TEMPORARY}, try again later");

@@ -1,16 +1,24 @@
 //! `[[check]]` entries. A check is loaded as a capability named `check:NAME`, so the rules for programs, users and
 //! bundles apply to it unchanged. The cluster cannot invoke it; the agent runs it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{Effect, Entry, MAX_TIMEOUT, parse_duration, standard};
+use super::probe::Probe;
+use super::{
+    Action, Builtin, Capability, Effect, Entry, MAX_TIMEOUT, builtin, check_name, check_program, check_texts,
+    check_timeout, parse_duration, standard,
+};
 
 /// The start of the name of a check's capability.
 pub const PREFIX: &str = "check:";
 const EVERY_MIN: Duration = Duration::from_secs(5);
+/// The default interval of a probe.
+const PROBE_EVERY: &str = "30s";
+/// The default timeout of a probe. No interval is shorter.
+const PROBE_TIMEOUT: Duration = EVERY_MIN;
 /// A threshold that no value reaches.
 const NEVER: u32 = 1_000_000;
 /// The checks that ship with the agent, with the defaults of `every`, `warning` and `critical`.
@@ -28,6 +36,9 @@ pub(super) struct CheckEntry {
     name: Option<String>,
     builtin: Option<String>,
     program: Option<PathBuf>,
+    http: Option<String>,
+    /// Text, or a number.
+    tcp: Option<toml::Value>,
     #[serde(default)]
     args: Vec<String>,
     #[serde(default)]
@@ -61,9 +72,80 @@ impl From<CheckEntry> for Entry {
     }
 }
 
+fn parse_every(text: &str) -> Result<Duration, String> {
+    let every = parse_duration(text)?;
+    if !(EVERY_MIN..=MAX_TIMEOUT).contains(&every) {
+        return Err("`every` must be between 5s and 24h".to_owned());
+    }
+    Ok(every)
+}
+
 impl CheckEntry {
+    /// Builds the capability for this entry of `file`.
+    pub(super) fn check(self, file: &Path) -> Result<Capability, String> {
+        if let Some(probe) = self.probe()? {
+            return self.check_probe(probe, file);
+        }
+        let (entry, every) = self.expand()?;
+        let program = check_program(entry, file)?;
+        Ok(Capability {
+            name: [PREFIX, &program.name].concat(),
+            every: Some(every),
+            ..program
+        })
+    }
+
+    fn probe(&self) -> Result<Option<Probe>, String> {
+        match (&self.http, &self.tcp) {
+            (None, None) => Ok(None),
+            (Some(_), Some(_)) => Err("a check has `http` or `tcp`, not both; write two checks".to_owned()),
+            (Some(url), None) => Probe::http(url).map(Some),
+            (None, Some(toml::Value::String(address))) => Probe::tcp(address).map(Some),
+            (None, Some(toml::Value::Integer(port))) => Probe::tcp(&port.to_string()).map(Some),
+            (None, Some(_)) => {
+                Err("`tcp` must be one port or address, such as \"127.0.0.1:6379\"".to_owned())
+            }
+        }
+    }
+
+    fn check_probe(self, probe: Probe, file: &Path) -> Result<Capability, String> {
+        let other_keys = [
+            ("program", self.program.is_some()),
+            ("builtin", self.builtin.is_some()),
+            ("args", !self.args.is_empty()),
+            ("user", self.user.is_some()),
+            ("working_dir", self.working_dir.is_some()),
+            ("env", !self.env.is_empty()),
+            ("data_paths", !self.data_paths.is_empty()),
+            ("warning", self.warning.is_some()),
+            ("critical", self.critical.is_some()),
+            ("ignore", !self.ignore.is_empty()),
+        ];
+        if let Some((key, _)) = other_keys.into_iter().find(|(_, is_set)| *is_set) {
+            return Err(format!(
+                "a check with `http` or `tcp` runs no program: remove `{key}`"
+            ));
+        }
+        if probe.port_setting().is_some() && !file.ends_with(palyra_bundle::CAPABILITIES_FILE) {
+            return Err("only a bundle has settings: write the port's number".to_owned());
+        }
+        let name = self.name.ok_or("missing field `name`")?;
+        check_name(&name)?;
+        let entry = Entry {
+            description: self.description,
+            ..Entry::default()
+        };
+        check_texts(&entry)?;
+        Ok(Capability {
+            action: Action::Probe(probe),
+            every: Some(parse_every(self.every.as_deref().unwrap_or(PROBE_EVERY))?),
+            timeout: check_timeout(self.timeout.as_deref(), PROBE_TIMEOUT)?,
+            ..builtin::make(&format!("{PREFIX}{name}"), &entry.description, Builtin::Echo)
+        })
+    }
+
     /// Returns the entry of the check's program, and its interval.
-    pub(super) fn expand(self) -> Result<(Entry, Duration), String> {
+    fn expand(self) -> Result<(Entry, Duration), String> {
         let mut every = self.every.as_deref();
         let mut entry = Entry {
             name: self.name.or(self.builtin.clone()),
@@ -104,10 +186,10 @@ impl CheckEntry {
                 "`warning`, `critical` and `ignore` need `builtin`; give a program `args`".to_owned(),
             );
         }
-        let every = parse_duration(every.ok_or("missing field `every`, such as every = \"1m\"")?)?;
-        if !(EVERY_MIN..=MAX_TIMEOUT).contains(&every) {
-            return Err("`every` must be between 5s and 24h".to_owned());
+        if entry.program.is_none() {
+            return Err("missing field `program`; a check needs that, `http`, `tcp` or `builtin`".to_owned());
         }
+        let every = parse_every(every.ok_or("missing field `every`, such as every = \"1m\"")?)?;
         entry
             .timeout
             .get_or_insert(format!("{}s", every.as_secs().min(120)));

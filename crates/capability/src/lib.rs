@@ -19,6 +19,7 @@ mod mentions;
 mod outcome;
 mod params;
 pub mod port;
+pub mod probe;
 mod program;
 pub mod reboot;
 mod retry;
@@ -141,6 +142,8 @@ pub enum Action {
     },
     /// A `[[port]]` entry.
     Port(Port),
+    /// A `[[check]]` entry with `http` or `tcp`.
+    Probe(probe::Probe),
     /// An `[[mcp]]` entry. It is not offered itself: the capabilities of its tools take their options from it.
     McpServer(McpServer),
     /// A call of one tool of an MCP server.
@@ -345,13 +348,7 @@ fn check(mut entry: Entry, file: &Path) -> Result<Capability, String> {
         return port.check();
     }
     if let Some(check) = entry.check {
-        let (entry, every) = check.expand()?;
-        let program = check_program(entry, file)?;
-        return Ok(Capability {
-            name: [health::PREFIX, &program.name].concat(),
-            every: Some(every),
-            ..program
-        });
+        return check.check(file);
     }
     match entry.builtin.take().as_deref() {
         None => check_program(entry, file),

@@ -45,6 +45,11 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// The outcome of a check that has run: its exit code and its output.
+    pub fn of_check(code: i32, output: &str) -> Self {
+        Self::Succeeded(serde_json::json!([code, output]).to_string().into_bytes())
+    }
+
     /// A failure without output.
     pub fn failed(code: &str, message: impl Into<String>) -> Self {
         Self::Failed {

@@ -48,9 +48,11 @@ pub(super) fn find_folder(dir: &Path, folder: &Path) -> std::result::Result<Path
     }
 }
 
-/// Tells a bundle's program where its settings are.
+/// Tells a bundle's program where its settings are, and gives a probe the port that a setting has.
 pub fn give_settings(entry: &mut Capability, manifest: &Manifest, copy: &Installed) {
     if let Action::Program(program) = &mut entry.action {
         program.settings = (!manifest.settings.is_empty()).then(|| copy.settings_file());
+    } else if let Action::Probe(probe) = &mut entry.action {
+        probe.resolve(&manifest.settings, &copy.config);
     }
 }

@@ -129,7 +129,9 @@ impl ApiTrust {
     }
 }
 
-fn system_roots() -> RootCertStore {
+/// Reads the CA certificates that this machine trusts. Blocks on the disk.
+#[must_use]
+pub fn system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots

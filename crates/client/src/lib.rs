@@ -31,7 +31,7 @@ mod retry_outcome;
 pub mod stream;
 pub mod way;
 
-pub use bearer::{ApiTrust, Token};
+pub use bearer::{ApiTrust, Token, system_roots};
 pub use calls::{BulkAction, MAX_ANSWER, MAX_WAIT_MS, ModelResponse};
 pub use client::{ATTEMPT_TIMEOUT, Client, DEFAULT_TIMEOUT, Mutation};
 pub use connect::{ConnectError, ConnectErrorKind, ConnectOptions, Missed, WrongPort, connect};

@@ -4,6 +4,7 @@
 //! Invariants: a check never overlaps itself; the reported states survive a restart, so that it writes no log entry.
 
 mod damping;
+mod probe;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -207,6 +208,7 @@ async fn measure(checks: &Checks, check: &Capability) -> Reading {
             )
             .await
         }
+        Action::Probe(target) => probe::run(target, check.timeout).await,
         _ => Outcome::NotBegun,
     };
     let result = outcome.into_result("");

@@ -136,6 +136,7 @@ pub(crate) fn obstacle(capability: &Capability) -> Option<String> {
         Action::OpenUrl => crate::jobs::open_url::opener().err()?,
         Action::Builtin(_)
         | Action::Port(_)
+        | Action::Probe(_)
         | Action::Copy { .. }
         | Action::McpServer(_)
         | Action::McpTool { .. } => {

@@ -356,6 +356,7 @@ impl Executor {
                 None => Outcome::rejected("unknown_capability", "an MCP server is called through its tools"),
             },
             Action::Port(_) => Outcome::rejected("unknown_capability", "a port cannot be invoked"),
+            Action::Probe(_) => Outcome::rejected("unknown_capability", "a check cannot be invoked"),
             Action::Builtin(Builtin::SystemReload) => self.machine.reloads.job().await,
             Action::Builtin(Builtin::BundleInstall) if let Some(it) = self.stand_in.get() => {
                 it.install(&self.machine.facts, task).await

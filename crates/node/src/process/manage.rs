@@ -142,7 +142,9 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     // A socket whose file has changed does not listen until it is restarted. Running jobs are not affected.
     call("systemctl", &["restart", SOCKET_UNIT])?;
     let is_demoted = |it: &Capability| {
-        is_converted && it.user.is_none() && !matches!(it.action, Action::Builtin(_) | Action::Port(_))
+        is_converted
+            && it.user.is_none()
+            && !matches!(it.action, Action::Builtin(_) | Action::Port(_) | Action::Probe(_))
     };
     let demoted = present.into_iter().filter(is_demoted).map(|it| it.name).collect();
     Ok(Managed {

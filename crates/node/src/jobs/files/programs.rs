@@ -100,7 +100,11 @@ impl Programs {
                     ..server.command.clone()
                 }),
                 Action::OpenUrl => helper(Vec::new(), inherited.clone()),
-                Action::Builtin(_) | Action::Port(_) | Action::Copy { .. } | Action::McpTool { .. } => {
+                Action::Builtin(_)
+                | Action::Port(_)
+                | Action::Probe(_)
+                | Action::Copy { .. }
+                | Action::McpTool { .. } => {
                     continue;
                 }
             };

@@ -6,10 +6,10 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
 
-use palyra_bundle::{Archive, CAPABILITIES_FILE, Error, Result, Scratch, Source, TOOLS_FILE, code};
+use palyra_bundle::{Archive, CAPABILITIES_FILE, Error, Manifest, Result, Scratch, Source, TOOLS_FILE, code};
 use palyra_host::files::{self, Folder, Mode};
 use palyra_node::bundles::reserved;
-use palyra_node::capability::review;
+use palyra_node::capability::{Action, review};
 
 /// Returns the first problem, with the paths of the source directory `shown`.
 pub(super) fn check(source: &Source, scratch: &Scratch, shown: &Path) -> Result<()> {
@@ -28,9 +28,7 @@ pub(super) fn check(source: &Source, scratch: &Scratch, shown: &Path) -> Result<
     }
     for archive in &manifest.archives {
         let dir = source.rehearse(&archive.platform, scratch)?;
-        if let Err(why) =
-            capabilities(&manifest.capabilities, archive, &dir).and_then(|()| tools(&manifest.tools, &dir))
-        {
+        if let Err(why) = capabilities(manifest, archive, &dir).and_then(|()| tools(&manifest.tools, &dir)) {
             let why = why
                 .replace(CAPABILITIES_FILE, "bundle.toml")
                 .replace(TOOLS_FILE, "bundle.toml");
@@ -48,7 +46,8 @@ pub(super) fn check(source: &Source, scratch: &Scratch, shown: &Path) -> Result<
     Ok(())
 }
 
-fn capabilities(text: &str, archive: &Archive, dir: &Path) -> std::result::Result<(), String> {
+fn capabilities(manifest: &Manifest, archive: &Archive, dir: &Path) -> std::result::Result<(), String> {
+    let text = &manifest.capabilities;
     if text.is_empty() {
         return Ok(());
     }
@@ -88,9 +87,22 @@ fn capabilities(text: &str, archive: &Archive, dir: &Path) -> std::result::Resul
         };
         outside.iter().any(is_about)
     };
-    let mut refused = review(&[dir.join(CAPABILITIES_FILE)]).into_iter();
-    let first = refused.find(|entry| entry.capability.is_none() && !is_only_absent(&entry.problem));
-    first.map_or(Ok(()), |entry| Err(entry.problem))
+    for entry in review(&[dir.join(CAPABILITIES_FILE)]) {
+        if entry.capability.is_none() && !is_only_absent(&entry.problem) {
+            return Err(entry.problem);
+        }
+        if let Some(Action::Probe(probe)) = entry.capability.map(|check| check.action)
+            && let Some(name) = probe.port_setting()
+            && !manifest.settings.0.contains_key(name)
+        {
+            return Err(format!(
+                "{}:{}: the check uses settings.{name}, which [settings] does not declare",
+                entry.file.display(),
+                entry.line
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Whether the file is a script whose first line ends with CRLF. The kernel would take the CR as part of that line.
