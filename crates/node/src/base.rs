@@ -2,6 +2,10 @@
 
 pub(crate) mod long;
 pub(crate) mod pins;
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+#[path = "../../host/src/reserve/small_disk.rs"]
+pub(crate) mod small_disk;
 pub(crate) mod status;
 pub(crate) mod sys;
 pub(crate) mod task;

@@ -12,6 +12,7 @@
 //! bundles/NAME/            the installed and the kept version of a bundle; see `palyra_bundle::store`
 //! jobs/ID/                 the input and output files of a running job
 //! ledger/ledger.log        started jobs and unreported results
+//! ledger/.palyra-reserve/  spare files, with which small files are written on a full disk
 //! logs/agent.log           output of the background process
 //! mcp/NAME.json            the last known tools of an MCP server
 //! mcp/NAME/                its default working directory
@@ -27,6 +28,7 @@
 
 pub(crate) mod installed;
 pub(crate) mod lock;
+mod reserve;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -281,7 +283,7 @@ impl DataDir {
 
     /// Writes the node's record.
     pub(crate) fn set_record(&self, record: &NodeRecord) -> Result<()> {
-        self.write_json("identity/node.json", record, 0o644)
+        self.write_essential_json("identity/node.json", record, 0o644)
     }
 
     /// The credential in use. `None` before the first pairing.
@@ -304,7 +306,7 @@ impl DataDir {
         let text = credential
             .to_json()
             .map_err(|error| Error::internal(format!("the credential cannot be written: {error}")))?;
-        write_atomic(&self.dir.join(name), text.as_bytes(), 0o600)
+        self.write_essential(name, text.as_bytes(), 0o600)
     }
 
     /// Makes the renewed credential the current one.
@@ -329,12 +331,6 @@ impl DataDir {
         serde_json::from_str(&text)
             .map(Some)
             .map_err(|error| self.broken(name, &error.to_string()))
-    }
-
-    pub(crate) fn write_json<T: Serialize>(&self, name: &str, value: &T, mode: u32) -> Result<()> {
-        let text = serde_json::to_vec_pretty(value)
-            .map_err(|error| Error::internal(format!("cannot encode {name}: {error}")))?;
-        write_atomic(&self.dir.join(name), &text, mode)
     }
 
     pub(crate) fn remove(&self, name: &str) -> Result<()> {

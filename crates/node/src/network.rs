@@ -90,7 +90,7 @@ pub fn keep_proxy(data_dir: &Path) -> Result<()> {
     if now == saved {
         Ok(())
     } else {
-        data.write_json(PROXY, &now, 0o600)
+        data.write_essential_json(PROXY, &now, 0o600)
     }
 }
 

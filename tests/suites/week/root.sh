@@ -48,10 +48,13 @@ root_jobs() {
     fails 6 "the agent's user can change" palyra node invoke till-1 mine
     fails 7 'does not run as root' on till-1 'palyra-agent run --data-dir /var/lib/palyra-node'
 
-    # The agent starts with a full disk, and a job makes room.
-    script clean root 'rm /srv/big' | sed s/once/idempotent/ | define till-1 own
+    # The agent starts with a full disk, and `once` jobs restart a service and make room.
+    script clean root 'rm /srv/big' | define till-1 own
     on till-1 'systemctl stop palyra-node; cp -a /var/lib/palyra-node /srv/node
         mount --bind /srv/node /var/lib/palyra-node; ! cat /dev/zero >/srv/big 2>/dev/null; systemctl start palyra-node'
+    await_job till-1
+    on till-1 '! cat /dev/zero >>/srv/big 2>/dev/null'
+    says '' palyra node invoke till-1 service.restart --set unit=till
     says '' palyra node invoke till-1 clean
     on till-1 'systemctl stop palyra-node; umount /var/lib/palyra-node; cp -aT /srv/node /var/lib/palyra-node
         systemctl start palyra-node'

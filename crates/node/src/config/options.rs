@@ -161,7 +161,7 @@ pub(crate) fn remember(data: &DataDir, options: &Options) -> Result<()> {
     {
         return Ok(());
     }
-    data.write_json(REMEMBERED, &arguments, 0o600)
+    data.write_essential_json(REMEMBERED, &arguments, 0o600)
 }
 
 #[cfg(test)]

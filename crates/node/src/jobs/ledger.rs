@@ -4,6 +4,9 @@
 //! to synced lines is an error, because a lost start record could run a `once` job twice. The two cases can be
 //! distinguished: writes wait for syncs, so if a line follows a synced line, all earlier lines were on disk.
 //!
+//! If a synced line does not fit on the disk, the whole ledger is rewritten through the [`Reserve`] in its directory.
+//! The agent's process fills that reserve, so a simulated node has none.
+//!
 //! Invariants: a `once` start is on disk before [`Ledger::begin`] returns; a result is on disk before
 //! [`Ledger::finish`] returns, and is kept until [`Ledger::forget`]; a `once` job interrupted by a crash is reported as
 //! failed, unless it was to reboot the machine or the root runner has it, and is never rerun; entries and bytes are
@@ -17,8 +20,10 @@ use std::sync::Arc;
 
 use palyra_capability::{Capability, Effect, StoredResult};
 use palyra_host::error::{Error, Kind, Result};
+use palyra_host::files::{self, Folder};
+use palyra_host::reserve::{Reserve, is_full};
 use palyra_pki::sha256;
-use palyra_worker::files::{open_append, write_atomic};
+use palyra_worker::files::open_append;
 use serde::{Deserialize, Serialize};
 
 use crate::base::sys::Started;
@@ -75,6 +80,8 @@ struct Entry {
     attempt: u32,
     process: Option<Started>,
     result: Option<Arc<StoredResult>>,
+    /// Whether the result could not be stored. A rewrite leaves it out, so that its size cannot block other jobs.
+    is_result_unstored: bool,
 }
 
 impl Entry {
@@ -108,6 +115,8 @@ pub(crate) struct Ledger {
     held: BTreeMap<String, Entry>,
     bytes: usize,
     broken: bool,
+    /// Whether appending is unsafe until a rewrite: the file has a torn line, or its rename may not be durable.
+    needs_rewrite: bool,
 }
 
 impl Ledger {
@@ -146,10 +155,15 @@ impl Ledger {
         }
         // Rewrite the file, which also saves the results of interrupted jobs, so their request ids survive restarts.
         let text = render(&held).map_err(|error| Error::io("write", &path, &error))?;
-        let text = match write_atomic(&path, &text, 0o600) {
-            // On a full disk, the old file serves as well, unless new lines would follow a torn one.
-            Err(_) if is_whole && std::fs::read(&path).is_ok_and(|now| now == bytes) => bytes,
-            written => written.map(|()| text)?,
+        let mut needs_rewrite = false;
+        let text = match Reserve::of(dir).replace_sparingly(&path, &text, 0o600, Folder::Data) {
+            Ok(()) => text,
+            // On a full disk, the old file serves as well, but no new line may follow a torn one.
+            Err(error) if (is_whole || is_full(&error)) && has_contents(&path, &bytes) => {
+                needs_rewrite = !is_whole;
+                bytes
+            }
+            Err(error) => return Err(Error::io("write", &path, &error)),
         };
         let file = open_append(&path)?;
         let bytes = held.values().map(size_of_held).sum();
@@ -162,6 +176,7 @@ impl Ledger {
                 held,
                 bytes,
                 broken: false,
+                needs_rewrite,
             },
             left,
         ))
@@ -195,12 +210,16 @@ impl Ledger {
             attempt,
             ..Entry::default()
         };
-        match self.append(&entry.begun(id), entry.once) {
-            Err(error) if entry.once => return Err(Refused::Io(error)),
+        let line = entry.begun(id);
+        self.held.insert(id.to_owned(), entry);
+        match self.record(&line) {
+            Err(error) if line.is_synced() => {
+                self.held.remove(id);
+                return Err(Refused::Io(error));
+            }
             Err(error) => tracing::warn!(dispatch = id, %error, "starting the job without a ledger entry"),
             Ok(()) => {}
         }
-        self.held.insert(id.to_owned(), entry);
         Ok(())
     }
 
@@ -209,13 +228,10 @@ impl Ledger {
         if let Some(one) = self.held.get_mut(id) {
             one.process = Some(process.clone());
         }
-        self.append(
-            &Line::Process {
-                id: id.to_owned(),
-                process,
-            },
-            false,
-        )
+        self.record(&Line::Process {
+            id: id.to_owned(),
+            process,
+        })
     }
 
     /// Stores a result durably. On an error the result is kept in memory only.
@@ -225,9 +241,13 @@ impl Ledger {
         self.bytes -= size_of_held(slot);
         slot.attempt = result.attempt;
         slot.result = Some(Arc::clone(&result));
+        slot.is_result_unstored = false;
         self.bytes += size_of_held(slot);
-        self.append(&Line::Finished((*result).clone()), true)?;
-        Ok(result)
+        let recorded = self.record(&Line::Finished((*result).clone()));
+        if let Some(slot) = self.held.get_mut(&result.id) {
+            slot.is_result_unstored = recorded.is_err();
+        }
+        recorded.map(|()| result)
     }
 
     /// Removes a job whose result was accepted, rejected for good, or is not needed. Does nothing if an attempt later
@@ -242,11 +262,11 @@ impl Ledger {
         };
         self.bytes -= size_of_held(&gone);
         // Do not sync: if this line is lost, the result is only sent again and rejected as a duplicate.
-        self.append(&Line::Forgotten { id: id.to_owned() }, false)?;
-        if self.length > COMPACT_AT && self.length > 4 * self.bytes as u64 {
-            self.compact()
+        let recorded = self.record(&Line::Forgotten { id: id.to_owned() });
+        if !self.broken && self.length > COMPACT_AT && self.length > 4 * self.bytes as u64 {
+            self.rewrite(Spares::Sparingly)
         } else {
-            Ok(())
+            recorded
         }
     }
 
@@ -262,12 +282,28 @@ impl Ledger {
             .collect()
     }
 
-    fn append(&mut self, line: &Line, durable: bool) -> io::Result<()> {
+    /// Writes the line for a change that `held` has already.
+    fn record(&mut self, line: &Line) -> io::Result<()> {
         if self.broken {
             return Err(io::Error::other(
                 "an earlier write to the ledger failed; restart the agent",
             ));
         }
+        let spares = match line {
+            Line::Begun { once: true, .. } => Spares::All,
+            _ => Spares::Sparingly,
+        };
+        if self.needs_rewrite {
+            return self.rewrite(spares);
+        }
+        match self.append(line) {
+            Err(error) if is_full(&error) && line.is_synced() => self.rewrite(spares),
+            appended => appended,
+        }
+    }
+
+    fn append(&mut self, line: &Line) -> io::Result<()> {
+        let durable = line.is_synced();
         let text = encode(line)?;
         let written = self.file.write_all(text.as_bytes());
         let synced = written.and_then(|()| if durable { self.file.sync_data() } else { Ok(()) });
@@ -275,29 +311,43 @@ impl Ledger {
             // A failed write may leave half a line, and after a failed sync the page cache may differ from the disk.
             let cut = crate::base::sys::truncate(&self.file, &self.path, self.length)
                 .and_then(|()| self.file.sync_data());
-            self.broken = cut.is_err() || error.kind() != io::ErrorKind::StorageFull;
+            self.needs_rewrite = cut.is_err();
+            self.broken = !is_full(&error);
             return Err(error);
         }
         self.length += text.len() as u64;
         Ok(())
     }
 
-    fn compact(&mut self) -> io::Result<()> {
+    /// Replaces the file with one that has only the jobs in `held`.
+    fn rewrite(&mut self, spares: Spares) -> io::Result<()> {
         let text = render(&self.held)?;
+        let reserve = Reserve::of(files::folder_of(&self.path));
         crate::base::sys::release(&mut self.file)?;
-        let rewritten = write_atomic(&self.path, &text, 0o600).and_then(|()| open_append(&self.path));
-        match rewritten {
-            Ok(file) => {
-                self.file = file;
-                self.length = text.len() as u64;
-                Ok(())
-            }
-            Err(error) => {
-                self.broken = true;
-                Err(io::Error::other(error.message))
-            }
-        }
+        let written = match spares {
+            Spares::All => reserve.replace(&self.path, &text, 0o600, Folder::Data),
+            Spares::Sparingly => reserve.replace_sparingly(&self.path, &text, 0o600, Folder::Data),
+        };
+        // A replacement can also fail after its rename, so the old handle must never be used again.
+        self.broken = true;
+        self.file = files::open_append(&self.path, Folder::Data)?;
+        self.length = self.file.metadata()?.len();
+        self.broken = written.as_ref().is_err_and(|error| !is_full(error));
+        let may_be_renamed = self.length == text.len() as u64;
+        self.needs_rewrite = written.is_err() && (self.needs_rewrite || may_be_renamed);
+        written
     }
+}
+
+/// How much of the reserve a rewrite may use. Only the start of a `once` job cannot do without its write.
+#[derive(Clone, Copy)]
+enum Spares {
+    All,
+    Sparingly,
+}
+
+fn has_contents(path: &Path, bytes: &[u8]) -> bool {
+    std::fs::read(path).is_ok_and(|found| found == bytes)
 }
 
 fn damaged(path: &Path, line: usize) -> Error {
@@ -336,7 +386,9 @@ fn render(held: &BTreeMap<String, Entry>) -> io::Result<Vec<u8>> {
                 process: process.clone(),
             })?;
         }
-        if let Some(result) = &one.result {
+        if let Some(result) = &one.result
+            && !one.is_result_unstored
+        {
             text += &encode(&Line::Finished((**result).clone()))?;
         }
     }
@@ -411,5 +463,8 @@ fn replay(held: &mut BTreeMap<String, Entry>, line: Line) {
     }
 }
 
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod full_disk_tests;
 #[cfg(test)]
 mod tests;

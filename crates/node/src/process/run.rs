@@ -130,13 +130,9 @@ async fn serve(
         Arc::clone(&reloader.executor),
         stop_agent.clone(),
     ));
-    let answering = tokio::spawn(socket::serve(
-        socket::bind(&data)?,
-        status,
-        prompts,
-        restarts,
-        reloads,
-    ));
+    let listener = socket::bind(&data)?;
+    let answering = tokio::spawn(socket::serve(listener, status, prompts, restarts, reloads));
+    let refilling = tokio::spawn(data.clone().keep_reserve());
     // Only a background agent writes to the log file, so only it needs to rotate the file.
     let log = config
         .detached
@@ -144,6 +140,7 @@ async fn serve(
     tracing::info!(device = %agent.device_id, folder = %data.dir().display(), "the agent runs");
     let ended = Box::pin(agent.run()).await;
     answering.abort();
+    refilling.abort();
     if let Some(log) = log {
         log.abort();
     }

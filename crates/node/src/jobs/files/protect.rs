@@ -67,7 +67,7 @@ impl Machine<'_> {
             all.extend(paths.map(|path| (what.to_owned(), path)));
         };
         // These parts may be links to another place.
-        let mut parts = ["", "identity", "node.toml", "bundles"]
+        let mut parts = ["", "identity", "node.toml", "bundles", "ledger"]
             .into_iter()
             .map(|part| data.join(part));
         add("the agent's data directory", &mut parts);

@@ -1,8 +1,8 @@
-//! Tests the ledger under restarts, truncation, corruption and full disks.
+//! Tests the ledger under restarts, truncation and corruption.
 
 use super::*;
 
-fn result(id: &str) -> StoredResult {
+pub(super) fn result(id: &str) -> StoredResult {
     StoredResult {
         id: id.to_owned(),
         request_id: "R".to_owned(),
@@ -37,7 +37,7 @@ fn story(dir: &Path) {
     ledger.finish(result("B")).unwrap();
 }
 
-fn reopened(dir: &Path) -> Vec<(String, String)> {
+pub(super) fn reopened(dir: &Path) -> Vec<(String, String)> {
     let (ledger, _) = Ledger::open(dir).unwrap();
     ledger
         .results()
