@@ -24,6 +24,7 @@ impl Record for BundleView {
         column("STATE").cell(|row, _| row.state.to_owned()),
         column("KEPT").cell(|row, _| row.bundle.previous.clone()),
         column("HIGHEST").cell(|row, _| row.bundle.highest.clone()),
+        column("HEALTH").cell(|row, _| row.bundle.health.clone()),
         text("CAPABILITIES").cell(|row, _| row.bundle.capabilities.join(" ")),
         text("TOOLS").cell(|row, _| row.bundle.tools.join(" ")),
         wide("SERVICES").cell(|row, _| row.bundle.services.join(" ")),
@@ -62,6 +63,11 @@ pub(crate) async fn run(out: Out, folder: &DataDir) -> Result {
     };
     let rows: Vec<BundleView> = all.into_iter().map(view).collect();
     out.list(&rows, Source::default())?;
+    for BundleView { bundle, .. } in &rows {
+        if out.format.is_table() && !bundle.cause.is_empty() {
+            note(&format!("{}: {}", bundle.name, bundle.cause));
+        }
+    }
     let refused: Vec<_> = rows.iter().filter(|row| !row.bundle.problem.is_empty()).collect();
     for BundleView { bundle, .. } in refused.iter().filter(|_| out.format.is_table()) {
         note(&hint::localised(&format!("{}: {}", bundle.name, bundle.problem)));

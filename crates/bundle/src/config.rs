@@ -145,6 +145,17 @@ impl Config {
         self
     }
 
+    /// The value of a setting as text: the given one, or else its default.
+    #[must_use]
+    pub fn setting(&self, manifest: &Manifest, name: &str) -> Option<String> {
+        let rule = manifest.settings.0.get(name)?;
+        let given = self.settings.get(name).map(|text| Value::from(text.as_str()));
+        match rule.accept(given.as_ref().or(rule.default.as_ref())?).ok()? {
+            Value::String(text) => Some(text),
+            other => Some(other.to_string()),
+        }
+    }
+
     /// Checks the configuration, and returns the text of the settings file: every setting, in its type.
     pub(crate) fn render(&self, manifest: &Manifest) -> Result<String, String> {
         let (rules, declared) = (&manifest.settings, manifest.credentials());

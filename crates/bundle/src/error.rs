@@ -29,6 +29,22 @@ pub mod code {
     pub const IO: &str = "N1250";
     /// `ssh-keygen` is missing or did not sign.
     pub const SIGNING: &str = "N1251";
+    /// The version is lower than one that was installed, and is not the kept one.
+    pub const OLDER: &str = "N1265";
+    /// The machine has had this version with other contents.
+    pub const REUSED: &str = "N1266";
+    /// There is no version to go back to.
+    pub const NOT_KEPT: &str = "N1267";
+    /// `state.json` is damaged.
+    pub const STATE: &str = "N1268";
+    /// The disk is too full for an installation.
+    pub const FULL: &str = "N1274";
+    /// The configuration does not fit the manifest.
+    pub const UNFIT: &str = "N1276";
+    /// A step of a change keeps failing, and the machine keeps retrying it.
+    pub const UNFINISHED: &str = "N1277";
+    /// The root runner could not start the services of a version.
+    pub const NOT_STARTED: &str = "N1278";
     /// The bundle needs root, and its signers may not act as root.
     pub const ROOT: &str = "N1323";
     /// The bundle has services, and its signers may not sign any.

@@ -3,10 +3,13 @@
 //! An author reads a directory as a [`Source`], packs it, and signs the [`Manifest`] with [`sign`]. The manifest and
 //! its signatures are the [`Head`]. A [`Bundle`] file holds the head and one archive for each platform. A machine
 //! checks the head against its owner's [`Trust`], which returns the [`Verified`] value that [`unpack`] requires.
+//! The [`Store`] holds the installed versions, and [`life`] decides what happens to them.
 //!
 //! Invariants: only [`Trust::verify`] creates a [`Verified`]; [`unpack`] writes only the paths that the signed manifest
 //! lists, inside its directory, and never more bytes than the manifest states; every link leads to one of those paths.
 
+pub mod life;
+pub mod output;
 pub mod store;
 
 mod archive;
@@ -24,6 +27,8 @@ mod service;
 mod signing;
 mod source;
 mod sshsig;
+mod state;
+mod template;
 mod trial;
 mod trust;
 
@@ -35,11 +40,13 @@ pub use manifest::{Archive, FILES_MAX, FORMAT, FileEntry, Link, MANIFEST_MAX, Ma
 pub use names::{AGENT, ANY, KEYS, KEYS_FILE, NAME_MAX, check_name, check_path, platform};
 pub use palyra_types::{Condition, Report, Version};
 pub use rules::{Rule, Type, is_value_name};
-pub use service::Service;
+pub use service::{Port, Service};
 pub use signing::{Scratch, sign};
 pub use source::Source;
 pub use sshsig::{NAMESPACE, PublicKey, Signature};
-pub use store::{Installed, Store};
+pub use state::{Release, State, Unpacked};
+pub use store::{Files, Installed, Store};
+pub use template::{Syntax, Template, Variable};
 pub use trial::{Failure, Trial};
 pub use trust::{Trust, Verified};
 

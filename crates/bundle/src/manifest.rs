@@ -13,6 +13,8 @@ pub const FORMAT: u32 = 1;
 /// The format number of a bundle with links, build metadata, a trial, services or settings. Earlier releases
 /// refuse it.
 const FORMAT_2: u32 = 2;
+/// The format number of a bundle with templates, an order of services, shared logs or a copy of its data.
+const FORMAT_3: u32 = 3;
 /// The largest manifest, in bytes.
 pub const MANIFEST_MAX: usize = 4 << 20;
 /// The most files and links in one archive.
@@ -30,7 +32,7 @@ const DECLARATIONS_MAX: usize = 256 << 10;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// The lowest format that can describe this bundle: [`FORMAT`] or 2.
+    /// The lowest format that can describe this bundle: from [`FORMAT`] to 3.
     pub format: u32,
     /// The bundle's name; see [`check_name`].
     pub name: String,
@@ -133,6 +135,11 @@ impl Archive {
         files.chain(self.links.iter().map(|link| link.path.as_str()))
     }
 
+    /// The paths of the directories, each after its parent. The first is the root, `""`.
+    pub fn directories(&self) -> impl Iterator<Item = &str> {
+        links::directories(self).into_iter()
+    }
+
     /// The total size of the files, in bytes.
     #[must_use]
     pub fn unpacked_size(&self) -> u64 {
@@ -159,11 +166,11 @@ impl Manifest {
         // The parser's message may quote a key.
         let json = |error: serde_json::Error| malformed(&error.to_string().replace(char::is_control, "?"));
         let Numbered { format } = serde_json::from_slice(bytes).map_err(json)?;
-        if !(FORMAT..=FORMAT_2).contains(&format) {
+        if !(FORMAT..=FORMAT_3).contains(&format) {
             return Err(Error {
                 next: "upgrade Palyra on this machine, or pack the bundle with its release".to_owned(),
                 ..malformed(&format!(
-                    "it has format {format}, and this release reads {FORMAT} and {FORMAT_2}"
+                    "it has format {format}, and this release reads {FORMAT} to {FORMAT_3}"
                 ))
             });
         }
@@ -182,7 +189,11 @@ impl Manifest {
     /// The first release whose agents can install this bundle. `None` if every agent with bundles can.
     #[must_use]
     pub fn oldest_agent(&self) -> Option<&'static str> {
-        // Agents reject the keys of a capability that they do not know.
+        // Agents reject the keys of a capability or check that they do not know.
+        let has_probe = self.has_entry(|entry| entry.get("http").or(entry.get("tcp")).is_some());
+        if self.lowest_format() == FORMAT_3 || has_probe {
+            return Some("0.5.0");
+        }
         let is_newer = |entry: &toml::Value| {
             ["data_paths", "output", "params", "interruptible"]
                 .iter()
@@ -190,6 +201,12 @@ impl Manifest {
         };
         let has_newer_key = self.has_entry(is_newer) || self.needs_root() || !self.check_names().is_empty();
         (self.lowest_format() == FORMAT_2 || has_newer_key).then_some("0.4.0")
+    }
+
+    /// Whether a failed trial of this version puts the services' data back.
+    #[must_use]
+    pub fn restores_data(&self) -> bool {
+        self.trial.as_ref().is_some_and(|trial| trial.restore_data)
     }
 
     /// Whether the machine's root runner needs its own copy of the bundle.
@@ -227,7 +244,9 @@ impl Manifest {
 
     pub(crate) fn lowest_format(&self) -> u32 {
         let has_links = self.archives.iter().any(|archive| !archive.links.is_empty());
-        if has_links || self.version.has_build() || self.trial.is_some() || !self.settings.is_empty() {
+        if self.restores_data() || self.services.iter().any(Service::needs_format_3) {
+            FORMAT_3
+        } else if has_links || self.version.has_build() || self.trial.is_some() || !self.settings.is_empty() {
             FORMAT_2
         } else {
             FORMAT
@@ -315,7 +334,7 @@ impl Manifest {
         if self.name == AGENT && self.version.has_build() {
             return Err(format!("a version of {AGENT} cannot have build metadata"));
         }
-        service::validate(&self.services, &self.archives)?;
+        service::validate(self)?;
         self.check_credentials()?;
         self.settings.validate()?;
         if !self.settings.is_empty() && [AGENT, KEYS].contains(&self.name.as_str()) {

@@ -8,10 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::names::is_word;
-use crate::{Archive, FileEntry, Mode};
+use crate::{Archive, Config, Manifest, Mode, Template, Variable, template};
 
 /// The most services in one bundle.
 const SERVICES_MAX: usize = 8;
+/// The most templates of one service.
+const TEMPLATES_MAX: usize = 4;
 /// The most bytes of text in one service.
 const TEXT_MAX: usize = 16 << 10;
 
@@ -38,6 +40,59 @@ pub struct Service {
     /// The names of the files that the service finds in `$CREDENTIALS_DIRECTORY`. The vault has their values.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
+    /// The services of the bundle that start before this one, and stop after it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub after: Vec<String>,
+    /// The services that come `after` this one wait until something listens on this TCP port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready_port: Option<Port>,
+    /// The configuration files that the machine fills. `{NAME}` in `args` and `env` becomes the path of one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub templates: Vec<Template>,
+    /// Whether the service's output may leave the machine, with a failure and through `logs.read`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub share_logs: bool,
+}
+
+/// A TCP port of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(
+    untagged,
+    expecting = "a port is a number up to 65535, or a setting such as \"{{ settings.port }}\""
+)]
+pub enum Port {
+    /// The port's number.
+    Number(u16),
+    /// `{{ settings.NAME }}`, or the number as text.
+    Text(String),
+}
+
+impl Port {
+    /// The port's number in this configuration. `None` if its setting has no such value.
+    #[must_use]
+    pub fn number(&self, manifest: &Manifest, config: &Config) -> Option<u16> {
+        let number = match (self, self.setting()) {
+            (_, Some(name)) => config.setting(manifest, name)?.parse().ok()?,
+            (Port::Text(text), None) => text.parse().ok()?,
+            (Port::Number(number), None) => *number,
+        };
+        (number != 0).then_some(number)
+    }
+
+    fn setting(&self) -> Option<&str> {
+        let Port::Text(text) = self else { return None };
+        text.strip_prefix("{{")?
+            .strip_suffix("}}")?
+            .trim()
+            .strip_prefix("settings.")
+    }
+
+    fn is_valid(&self, manifest: &Manifest) -> bool {
+        match self.setting() {
+            Some(name) => manifest.settings.0.contains_key(name),
+            None => self.number(manifest, &Config::default()).is_some(),
+        }
+    }
 }
 
 impl Service {
@@ -48,57 +103,175 @@ impl Service {
         is_own.then(|| self.program.trim_start_matches("./"))
     }
 
-    fn validate(&self, archives: &[Archive]) -> Result<(), String> {
-        let is_variable = |name: &String| {
-            name.starts_with(|it: char| !it.is_ascii_digit())
-                && name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
-                && !name.starts_with("PALYRA_")
-        };
-        let texts = || {
-            let lists = self.args.iter().chain(&self.groups).chain(&self.data_paths);
-            lists
-                .chain(self.env.keys())
-                .chain(self.env.values())
-                .chain([&self.program])
-        };
-        let lacks = |path: &str| {
-            let is_plain = |it: &FileEntry| it.path == path && it.mode == Mode::Plain;
-            archives
-                .iter()
-                .find(|it| it.paths().all(|other| other != path) || it.files.iter().any(is_plain))
-        };
-        if !is_word(&self.name) || !self.groups.iter().all(|it| is_word(it)) {
+    pub(crate) fn needs_format_3(&self) -> bool {
+        !self.after.is_empty() || self.ready_port.is_some() || !self.templates.is_empty() || self.share_logs
+    }
+
+    /// Fills a template with the defaults of the settings, and a word for every other value, to find its mistakes.
+    pub(crate) fn try_template(
+        &self,
+        manifest: &Manifest,
+        template: &Template,
+        text: &str,
+    ) -> Result<(), String> {
+        let filled = template.render(text, &|variable| match variable {
+            Variable::Setting(name) if !manifest.settings.0.contains_key(name) => None,
+            Variable::Setting(name) => Config::default().setting(manifest, name).or(Some("1".to_owned())),
+            Variable::Secret(name) if self.secrets.iter().all(|secret| secret != name) => None,
+            _ => Some("word".to_owned()),
+        });
+        filled.map(drop)
+    }
+
+    fn texts(&self) -> impl Iterator<Item = &String> {
+        let lists = self
+            .args
+            .iter()
+            .chain(&self.groups)
+            .chain(&self.data_paths)
+            .chain(&self.after);
+        lists
+            .chain(self.env.keys())
+            .chain(self.env.values())
+            .chain([&self.program])
+    }
+
+    fn validate(&self, manifest: &Manifest) -> Result<(), String> {
+        if !is_word(&self.name) || !self.groups.iter().all(|group| is_word(group)) {
             Err("its name and groups must have only a-z 0-9 _ -, and start with a letter".to_owned())
-        } else if texts().any(|it| it.contains(char::is_control)) {
+        } else if self.texts().any(|text| text.contains(char::is_control)) {
             Err("it has a line break or another control character; put a script into a file".to_owned())
-        } else if texts().map(|it| it.len() + 1).sum::<usize>() > TEXT_MAX {
+        } else if self.texts().map(|text| text.len() + 1).sum::<usize>() > TEXT_MAX {
             Err(format!("it has more than {TEXT_MAX} bytes"))
-        } else if let Some(name) = self.env.keys().find(|it| !is_variable(it)) {
+        } else if let Some(name) = self.env.keys().find(|name| !is_variable(name)) {
             Err(format!(
                 "{name:?} in `env` is not the name of a variable, or starts with PALYRA_"
             ))
         } else if self.program.is_empty() || self.program.contains(['$', '\'', '"', '\\']) {
             Err("`program` must be a path without quotes, $ or a backslash".to_owned())
-        } else if let Some(archive) = self.own_program().and_then(lacks) {
+        } else if let Some(path) = self.own_program()
+            && let Some(archive) = manifest
+                .archives
+                .iter()
+                .find(|archive| !has_program(archive, path))
+        {
             Err(format!(
                 "the files for {} lack the executable file {}",
                 archive.platform, self.program
             ))
+        } else if self
+            .ready_port
+            .as_ref()
+            .is_some_and(|port| !port.is_valid(manifest))
+        {
+            Err(
+                "`ready_port` must be a port, or one of the settings as in \"{{ settings.port }}\""
+                    .to_owned(),
+            )
         } else {
-            Ok(())
+            self.validate_templates(&manifest.archives)
         }
+    }
+
+    fn validate_templates(&self, archives: &[Archive]) -> Result<(), String> {
+        if self.templates.len() > TEMPLATES_MAX {
+            return Err(format!("it can have {TEMPLATES_MAX} templates"));
+        }
+        let mut names: BTreeSet<&str> = self.secrets.iter().map(String::as_str).collect();
+        for template in &self.templates {
+            let name = template.name();
+            let file = &template.file;
+            let is_plain = name.starts_with(|first: char| first.is_ascii_alphanumeric())
+                && name
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+            if !is_plain {
+                return Err(format!(
+                    "the name of the template {file:?} must have only letters, digits and ._-"
+                ));
+            } else if !names.insert(name) {
+                return Err(format!(
+                    "the template {file:?} has the name of another template, or of a secret"
+                ));
+            }
+            for archive in archives {
+                let entry = archive.files.iter().find(|entry| entry.path == template.path());
+                let entry = entry.ok_or(format!(
+                    "the files for {} lack the template {file:?}",
+                    archive.platform
+                ))?;
+                if entry.size > template::SIZE_MAX {
+                    return Err(format!(
+                        "the template {file:?} has more than {} bytes",
+                        template::SIZE_MAX
+                    ));
+                }
+            }
+        }
+        Ok(())
     }
 }
 
-/// Checks the services of a bundle that has these archives.
-pub(crate) fn validate(all: &[Service], archives: &[Archive]) -> Result<(), String> {
-    if all.len() > SERVICES_MAX || BTreeSet::from_iter(all.iter().map(|it| &it.name)).len() < all.len() {
+fn is_variable(name: &str) -> bool {
+    name.starts_with(|first: char| !first.is_ascii_digit())
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && !name.starts_with("PALYRA_")
+}
+
+/// Whether `path` is an executable file or a link.
+fn has_program(archive: &Archive, path: &str) -> bool {
+    archive
+        .files
+        .iter()
+        .any(|file| file.path == path && file.mode == Mode::Executable)
+        || archive.links.iter().any(|link| link.path == path)
+}
+
+/// Checks the services of a bundle.
+pub(crate) fn validate(manifest: &Manifest) -> Result<(), String> {
+    let all = &manifest.services;
+    let names: BTreeSet<&String> = all.iter().map(|service| &service.name).collect();
+    if all.len() > SERVICES_MAX || names.len() < all.len() {
         return Err(format!(
             "a bundle can have {SERVICES_MAX} services, with different names"
         ));
     }
-    all.iter().try_for_each(|it| {
-        it.validate(archives)
-            .map_err(|why| format!("the service {:?}: {why}", it.name))
-    })
+    for service in all {
+        let name = &service.name;
+        service
+            .validate(manifest)
+            .map_err(|why| format!("the service {name:?}: {why}"))?;
+        if let Some(other) = service.after.iter().find(|other| !names.contains(other)) {
+            return Err(format!(
+                "the service {name:?}: {other:?} in `after` is not a service of this bundle"
+            ));
+        }
+        if service.ready_port.is_some() && all.iter().all(|other| !other.after.contains(name)) {
+            return Err(format!(
+                "the service {name:?}: `ready_port` has no effect, because no service comes `after` it"
+            ));
+        }
+    }
+    check_order(all)
+}
+
+/// Refuses a cycle in `after`, which systemd would break by leaving a service out.
+fn check_order(all: &[Service]) -> Result<(), String> {
+    let mut started = BTreeSet::new();
+    for _ in all {
+        for service in all {
+            if service.after.iter().all(|earlier| started.contains(earlier)) {
+                started.insert(&service.name);
+            }
+        }
+    }
+    match all.iter().find(|service| !started.contains(&service.name)) {
+        Some(service) => Err(format!(
+            "the service {:?} could never start, because `after` has a cycle",
+            service.name
+        )),
+        None => Ok(()),
+    }
 }

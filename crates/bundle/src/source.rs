@@ -147,6 +147,7 @@ impl Source {
         }
         manifest.format = manifest.lowest_format();
         manifest.check().map_err(invalid)?;
+        check_templates(&manifest, &locations)?;
         Ok(Source {
             manifest,
             locations,
@@ -246,6 +247,28 @@ impl Source {
         Bundle::write(out, &head, &mut |archive| Ok(Box::new(open(archive, scratch)?)))?;
         Ok(head)
     }
+}
+
+/// Finds the mistakes in the services' templates before any machine does.
+fn check_templates(manifest: &Manifest, locations: &[Vec<PathBuf>]) -> Result<()> {
+    let files = manifest.archives.iter().flat_map(|archive| &archive.files);
+    for (file, location) in files.zip(locations.iter().flatten()) {
+        for service in &manifest.services {
+            for template in service
+                .templates
+                .iter()
+                .filter(|template| template.path() == file.path)
+            {
+                let text =
+                    palyra_host::text::read(location).map_err(|error| Error::io("read", location, &error))?;
+                let tried = service.try_template(manifest, template, &text);
+                tried.map_err(|why| {
+                    Error::new(code::SOURCE, format!("the service {:?}: {why}", service.name))
+                })?;
+            }
+        }
+    }
+    Ok(())
 }
 
 fn quoted(paths: &BTreeSet<PathBuf>) -> String {

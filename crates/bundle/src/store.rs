@@ -5,149 +5,36 @@
 //! NAME/VERSION_N/              the files of one version; N makes the name of each unpacked copy unique
 //! NAME/VERSION_N/.palyra-head  its manifest and signatures
 //! NAME/settings-HASH.json      the settings of one version and configuration
+//! .palyra-reserve/             spare files, with which these small files are written on a full disk
 //! ```
 //!
 //! Invariants: replacing `state.json` is the only step that changes what is installed, and it follows the sync of the
-//! files that it names; the highest version never falls, also through a rollback or a removal; a directory is deleted
-//! only when the durable `state.json` does not name it. The caller allows one change at a time.
+//! files that it names; a directory is deleted only when the durable `state.json` does not name it. The caller allows
+//! one change at a time, and [`State`] has the rules for it.
 
 mod config;
-mod trial;
 
 use std::fs;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-use palyra_host::files::{self, Folder, Mode};
-use serde::{Deserialize, Serialize};
+use palyra_host::files::{self, Folder};
+use palyra_host::reserve::Reserve;
 
 use crate::{
-    AGENT, Config, Error, Head, Result, Trust, Verified, Version, check_files, check_name, code, unpack,
+    AGENT, Config, Error, Head, Release, Result, State, Trust, Unpacked, Verified, Version, check_files,
+    check_name, code, unpack,
 };
-pub use config::UNFIT;
-use trial::OnTrial;
-pub use trial::Verdict;
-
-/// The version is lower than one that was installed, and is not the kept one.
-pub const OLDER: &str = "N1265";
-/// The machine has had this version with other contents.
-pub const REUSED: &str = "N1266";
-/// There is no version to go back to.
-pub const NOT_KEPT: &str = "N1267";
-/// `state.json` is damaged.
-pub const STATE: &str = "N1268";
 
 const STATE_FILE: &str = "state.json";
 const HEAD_FILE: &str = ".palyra-head";
 
-/// The caller's last check of a version's files before the switch. An error leaves the store unchanged.
-pub type Accept<'a> = &'a mut dyn FnMut(&Verified, &Path) -> Result<()>;
-
-/// A version and its contents.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Release {
-    version: Version,
-    /// The digest of the manifest.
-    digest: String,
-}
-
-/// An unpacked copy of a release.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Unpacked {
-    release: Release,
-    dir: String,
-    /// The kept copy has none, because a rollback carries over the present one.
-    #[serde(default, skip_serializing_if = "Config::is_empty")]
-    config: Config,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct State {
-    // A missing key must not count as "never installed".
-    #[serde(deserialize_with = "Option::deserialize")]
-    highest: Option<Release>,
-    current: Option<Unpacked>,
-    kept: Option<Unpacked>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    trial: Option<OnTrial>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    last: Option<Verdict>,
-}
-
-impl State {
-    fn copies(&self) -> impl Iterator<Item = &Unpacked> {
-        let tried = self.trial.iter().map(|it| &it.copy);
-        self.current.iter().chain(&self.kept).chain(tried)
-    }
-
-    /// The version that runs, and the one to go back to.
-    fn running(&self) -> [Option<&Unpacked>; 2] {
-        match &self.trial {
-            Some(trial) => [Some(&trial.copy), self.current.as_ref()],
-            None => [self.current.as_ref(), self.kept.as_ref()],
-        }
-    }
-
-    fn is_current(&self, copy: &Unpacked) -> bool {
-        self.current
-            .as_ref()
-            .is_some_and(|old| old.release == copy.release)
-    }
-
-    /// Checks that `new` may be installed, and returns the copy of it that the store has already.
-    fn admit(&self, new: &Verified) -> Result<Option<&Unpacked>> {
-        let (id, digest) = (new.id(), new.head().manifest_digest());
-        let Some(highest) = &self.highest else {
-            return Ok(None);
-        };
-        let refuse = |code, message| Error {
-            code,
-            message,
-            next: format!(
-                "pack it with a version above {}: palyra bundle pack DIR --key KEY",
-                highest.version
-            ),
-        };
-        let mut known = self.copies().map(|copy| &copy.release).chain([highest]);
-        // Planted: a version can be replaced by other contents.
-        if known.any(|old| old.version == new.version && old.digest != digest)
-            && !palyra_fault::planted("bundle-version-reused")
-        {
-            let message = format!("this machine has had {id} with other contents");
-            return Err(refuse(REUSED, message));
-        }
-        let copy = self.copies().find(|copy| copy.release.digest == digest);
-        // Planted: an old version can be replayed.
-        if copy.is_none() && new.version < highest.version && !palyra_fault::planted("bundle-older-accepted")
-        {
-            let message = format!(
-                "{id} is older than version {}, which this machine has had, and is not the version that it kept",
-                highest.version
-            );
-            return Err(refuse(OLDER, message));
-        }
-        Ok(copy)
-    }
-
-    /// Returns the state in which `new` is current. The version that it replaces is kept.
-    fn with(&self, new: Unpacked) -> State {
-        let is_repair = self.is_current(&new);
-        let higher = self
-            .highest
-            .clone()
-            .filter(|old| old.version > new.release.version);
-        let kept = if is_repair { &self.kept } else { &self.current }.clone();
-        State {
-            highest: higher.or_else(|| Some(new.release.clone())),
-            kept: kept.map(|kept| Unpacked {
-                config: Config::default(),
-                ..kept
-            }),
-            current: Some(new),
-            trial: None,
-            last: self.last.clone(),
-        }
-    }
+/// Where the files of a version come from. They are read only if [`Store::needs_archive`].
+pub enum Files<'a> {
+    /// The archive for the platform.
+    Archive(&'a mut dyn Read),
+    /// The bare contents of the files, in the order of the manifest.
+    Contents(&'a mut dyn Read),
 }
 
 /// A version in the store. Its files are not checked until [`Installed::check`].
@@ -166,12 +53,28 @@ pub struct Installed {
 }
 
 impl Installed {
+    /// The file with the manifest and its signatures.
+    #[must_use]
+    pub fn head_file(&self) -> PathBuf {
+        self.dir.join(HEAD_FILE)
+    }
+
+    /// The files that the store itself keeps for this version, besides its settings.
+    #[must_use]
+    pub fn own_files(&self) -> [PathBuf; 3] {
+        [
+            self.dir.with_file_name(STATE_FILE),
+            self.head_file(),
+            self.dir.join(crate::CAPABILITIES_FILE),
+        ]
+    }
+
     /// Reads the manifest and the signatures that were installed.
     ///
     /// # Errors
     /// [`code::ALTERED`] if they are damaged; [`code::IO`].
     pub fn head(&self) -> Result<Head> {
-        let path = self.dir.join(HEAD_FILE);
+        let path = self.head_file();
         let head = match fs::read(&path) {
             Ok(bytes) => Head::decode(&bytes).ok(),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -215,32 +118,17 @@ impl Installed {
     }
 }
 
-/// The result of a change.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
-    /// The version that is current now. `None` after a removal.
-    pub current: Option<Installed>,
-    /// The version that is kept now, or the one that was removed.
-    pub previous: Option<Version>,
-    /// Whether the version or its files changed.
-    pub changed: bool,
-}
-
 /// A directory of installed bundles.
 #[derive(Debug, Clone)]
 pub struct Store {
     dir: PathBuf,
-    config: Option<Config>,
 }
 
 impl Store {
     /// Refers to the store in `dir` without changing it, so another process may be using it.
     #[must_use]
     pub fn at(dir: &Path) -> Store {
-        Store {
-            dir: dir.to_owned(),
-            config: None,
-        }
+        Store { dir: dir.to_owned() }
     }
 
     /// Opens the store in `dir`, which need not exist, and deletes what interrupted changes have left.
@@ -266,9 +154,9 @@ impl Store {
     /// The installed version, which may be on trial.
     ///
     /// # Errors
-    /// [`STATE`] or [`code::IO`]; [`code::MALFORMED`] for an invalid name. The other methods have these errors too.
+    /// [`code::STATE`] or [`code::IO`]; [`code::MALFORMED`] for an invalid name. The other methods have these errors too.
     pub fn current(&self, name: &str) -> Result<Option<Installed>> {
-        Ok(self.state(name)?.running()[0].map(|copy| self.installed(name, copy)))
+        Ok(self.state(name)?.running().map(|copy| self.installed(name, copy)))
     }
 
     /// The kept version: the one that was current before. After a rollback, it is the newer one.
@@ -276,7 +164,10 @@ impl Store {
     /// # Errors
     /// Those of [`Store::current`].
     pub fn previous(&self, name: &str) -> Result<Option<Installed>> {
-        Ok(self.state(name)?.running()[1].map(|copy| self.installed(name, copy)))
+        Ok(self
+            .state(name)?
+            .previous()
+            .map(|copy| self.installed(name, copy)))
     }
 
     /// The highest version that was ever installed.
@@ -284,150 +175,113 @@ impl Store {
     /// # Errors
     /// Those of [`Store::current`].
     pub fn highest(&self, name: &str) -> Result<Option<Version>> {
-        Ok(self.state(name)?.highest.map(|release| release.version))
+        Ok(self.state(name)?.highest().cloned())
     }
 
-    /// Checks the version as [`Store::install`] will. Returns false if the store has its files, and they are intact.
+    /// Checks the version as [`Store::stage`] will. Returns false if the store has its files, and they are intact.
     ///
     /// # Errors
-    /// [`OLDER`] or [`REUSED`].
+    /// Those of [`State::admit`].
     pub fn needs_archive(&self, new: &Verified, platform: &str) -> Result<bool> {
         Ok(self.intact(&self.state(&new.name)?, new, platform)?.is_none())
     }
 
-    /// Makes `new` the current version. `archive` is read only if [`Store::needs_archive`]; otherwise it may be empty.
-    /// Installing the current version again repairs its files, and replaces its signatures. If the manifest has a
-    /// trial, any other version or configuration is on trial until [`Store::end_trial`].
+    /// Unpacks `new`, unless the store has its intact files, and returns that copy. It gets `config`, or else carries
+    /// over the present one. The caller checks the files, calls [`Store::seal`], and saves a state that names the copy.
+    /// Until then nothing has changed, and [`Store::collect`] deletes the files again.
     ///
     /// # Errors
-    /// [`OLDER`], [`REUSED`], [`UNFIT`], and those of [`unpack`] and `accept`.
+    /// Those of [`State::admit`], [`Store::config_for`] and [`unpack`].
+    pub fn stage(
+        &self,
+        new: &Verified,
+        platform: &str,
+        files: Files<'_>,
+        config: Option<Config>,
+    ) -> Result<Unpacked> {
+        let state = self.state(&new.name)?;
+        let intact = self.intact(&state, new, platform)?;
+        let config = self.config_for(new, config)?;
+        if let Some(intact) = intact {
+            return Ok(Unpacked {
+                config,
+                ..intact.clone()
+            });
+        }
+        let copy = Unpacked {
+            release: release_of(new),
+            dir: self.fresh_dir(&state, new),
+            config,
+        };
+        let dir = self.make_home(&new.name)?.join(&copy.dir);
+        match files {
+            Files::Archive(archive) => unpack(new, platform, archive, &dir)?,
+            Files::Contents(contents) => crate::archive::copy_into(new, platform, contents, &dir)?,
+        }
+        Ok(copy)
+    }
+
+    /// Writes the manifest, the signatures and the settings of a staged copy. Returns whether the settings file changed.
+    ///
+    /// # Errors
+    /// [`code::IO`].
+    pub fn seal(&self, new: &Verified, copy: &Unpacked) -> Result<bool> {
+        let installed = self.installed(&new.name, copy);
+        self.write(&installed.head_file(), &new.head().encode())?;
+        self.write_settings(&installed, new)
+    }
+
+    /// Stages, seals and installs a version in one call, for a caller that has no checks of its own.
+    ///
+    /// # Errors
+    /// Those of [`Store::stage`] and [`Store::save`].
     pub fn install(
         &self,
         new: &Verified,
         platform: &str,
-        archive: &mut dyn Read,
-        accept: Accept<'_>,
-    ) -> Result<Change> {
-        self.add(
-            new,
-            platform,
-            &mut |dir| unpack(new, platform, &mut *archive, dir),
-            accept,
-        )
+        files: Files<'_>,
+        config: Option<Config>,
+    ) -> Result<Installed> {
+        let copy = self.stage(new, platform, files, config)?;
+        self.seal(new, &copy)?;
+        let installed = self.installed(&new.name, &copy);
+        self.update(&new.name, |state| state.install(copy, new.trial.is_some()))?;
+        Ok(installed)
     }
 
-    /// Like [`Store::install`], but reads the bare contents of the files, in the order of the manifest.
+    /// Reads, changes and saves the state of a bundle.
     ///
     /// # Errors
-    /// Those of [`Store::install`].
-    pub fn import(
-        &self,
-        new: &Verified,
-        platform: &str,
-        files: &mut dyn Read,
-        accept: Accept<'_>,
-    ) -> Result<Change> {
-        self.add(
-            new,
-            platform,
-            &mut |dir| crate::archive::copy_into(new, platform, files, dir),
-            accept,
-        )
+    /// Those of [`Store::state`] and [`Store::save`].
+    pub fn update<T>(&self, name: &str, change: impl FnOnce(&mut State) -> T) -> Result<T> {
+        let mut state = self.state(name)?;
+        let result = change(&mut state);
+        self.save(name, &state)?;
+        Ok(result)
     }
 
-    fn add(
-        &self,
-        new: &Verified,
-        platform: &str,
-        fill: &mut dyn FnMut(&Path) -> Result<()>,
-        accept: Accept<'_>,
-    ) -> Result<Change> {
-        let (name, state) = (&new.name, self.state(&new.name)?);
-        let intact = self.intact(&state, new, platform)?;
-        let mut copy = intact.cloned().unwrap_or_else(|| self.fresh(&state, new));
-        copy.config = self.config_for(new)?;
-        let (home, dir) = (self.dir.join(name), self.dir.join(name).join(&copy.dir));
-        if intact.is_none() {
-            files::make_dir(&home, 0o755, Folder::Data)
-                .map_err(|error| Error::io("create", &home, &error))?;
-            // A killed process may have created the two directories without syncing their names.
-            sync(&self.dir).and_then(|()| sync(&home))?;
-            fill(&dir)?;
-        }
-        let prepared = accept(new, &dir).and_then(|()| write(&dir.join(HEAD_FILE), &new.head().encode()));
-        if prepared.is_err() && intact.is_none() {
-            let _ = fs::remove_dir_all(&dir);
-        }
-        prepared?;
-        let is_rewritten = self.installed(name, &copy).write_settings(new)?;
-        let is_proved = state.is_current(&copy) && state.current.iter().all(|old| old.config == copy.config);
-        // Planted: a version counts as healthy before its trial.
-        let next = match new.trial.is_none() || is_proved || palyra_fault::planted("bundle-trial-skipped") {
-            true => state.with(copy),
-            false => state.trying(copy),
-        };
-        let change = self.switch(name, &state, &next)?;
-        Ok(Change {
-            changed: change.changed || is_rewritten,
-            ..change
-        })
-    }
-
-    /// Goes back to the kept version, which `trust` must still accept. If the kept version is the newer one, the
-    /// rollback has happened already, and nothing changes.
+    /// Replaces the state of a bundle, durably. On a full disk, this uses the [`Store::reserve`].
     ///
     /// # Errors
-    /// [`NOT_KEPT`], and those of [`Installed::check`] and `accept`.
-    pub fn rollback(&self, name: &str, trust: &Trust, platform: &str, accept: Accept<'_>) -> Result<Change> {
-        let state = self.state(name)?;
-        let refuse = |message, next| Error {
-            code: NOT_KEPT,
-            message,
-            next,
-        };
-        let Some(current) = &state.current else {
-            let next =
-                format!("select only the nodes that have it: palyra bundle rollback {name} -l bundle.{name}");
-            return Err(refuse(format!("{name} is not installed on this machine"), next));
-        };
-        let Some(kept) = &state.kept else {
-            let version = &current.release.version;
-            return Err(refuse(
-                format!("this machine has kept no version of {name} besides {version}"),
-                format!("install a newer version, or: palyra bundle uninstall {name} -l SELECTOR"),
-            ));
-        };
-        if kept.release.version > current.release.version {
-            return self.switch(name, &state, &state);
+    /// [`code::IO`].
+    pub fn save(&self, name: &str, state: &State) -> Result<()> {
+        let home = self.dir.join(name);
+        if !home.exists() {
+            if state.highest().is_none() && state.tried().is_none() {
+                return Ok(());
+            }
+            self.make_home(name)?;
         }
-        let (verified, mut kept) = (self.installed(name, kept).check(trust, platform)?, kept.clone());
-        kept.config = self.config_for(&verified)?;
-        let installed = self.installed(name, &kept);
-        accept(&verified, &installed.dir)?;
-        installed.write_settings(&verified)?;
-        self.switch(name, &state, &state.with(kept))
+        self.add_missing_settings(name, state);
+        let path = home.join(STATE_FILE);
+        let bytes = serde_json::to_vec_pretty(state).map_err(io::Error::other);
+        self.write(&path, &bytes.map_err(|error| Error::io("write", &path, &error))?)
     }
 
-    /// Removes the current and the kept version. The highest version stays. [`Store::collect`] deletes the files.
-    ///
-    /// # Errors
-    /// Those of [`Store::current`].
-    pub fn remove(&self, name: &str) -> Result<Change> {
-        let state = self.state(name)?;
-        // Planted: after a removal, an old version can be replayed.
-        let highest = state
-            .highest
-            .clone()
-            .filter(|_| !palyra_fault::planted("bundle-floor-forgotten"));
-        let removed = State {
-            highest,
-            last: state.last.clone(),
-            ..State::default()
-        };
-        Ok(Change {
-            previous: state.current.as_ref().map(|copy| copy.release.version.clone()),
-            ..self.switch(name, &state, &removed)?
-        })
+    /// The spare files of this store. The owner of the store fills it.
+    #[must_use]
+    pub fn reserve(&self) -> Reserve {
+        Reserve::of(&self.dir)
     }
 
     /// Deletes the directories and settings of `name` that are neither current, kept nor `in_use`. What cannot be
@@ -452,7 +306,11 @@ impl Store {
         }
     }
 
-    fn state(&self, name: &str) -> Result<State> {
+    /// The stored state of a bundle; the default one if there is none.
+    ///
+    /// # Errors
+    /// Those of [`Store::current`].
+    pub fn state(&self, name: &str) -> Result<State> {
         check_name(name).map_err(|why| Error::new(code::MALFORMED, why))?;
         let home = self.dir.join(name);
         let path = home.join(STATE_FILE);
@@ -462,7 +320,7 @@ impl Store {
             Err(error) => return Err(Error::io("read", &path, &error)),
         };
         serde_json::from_slice(&bytes).map_err(|_| Error {
-            code: STATE,
+            code: code::STATE,
             message: format!(
                 "{} is damaged, so the machine cannot tell which versions it has had",
                 path.display()
@@ -474,7 +332,9 @@ impl Store {
         })
     }
 
-    fn installed(&self, name: &str, copy: &Unpacked) -> Installed {
+    /// The paths of a copy of the bundle `name`.
+    #[must_use]
+    pub fn installed(&self, name: &str, copy: &Unpacked) -> Installed {
         Installed {
             name: name.to_owned(),
             version: copy.release.version.clone(),
@@ -486,53 +346,56 @@ impl Store {
 
     /// Checks the version, and returns the copy of it whose files match the manifest.
     fn intact<'a>(&self, state: &'a State, new: &Verified, platform: &str) -> Result<Option<&'a Unpacked>> {
-        let dir = |copy| self.installed(&new.name, copy).dir;
-        let is_intact =
-            |copy: &&'a Unpacked| dir(copy).is_dir() && check_files(new, platform, &dir(copy)).is_ok();
-        Ok(state.admit(new)?.filter(is_intact))
+        let known = state.admit(&new.name, &release_of(new))?;
+        Ok(known.filter(|copy| {
+            let dir = self.installed(&new.name, copy).dir;
+            dir.is_dir() && check_files(new, platform, &dir).is_ok()
+        }))
     }
 
     /// Chooses a directory that neither exists nor is named by `state`.
-    fn fresh(&self, state: &State, new: &Verified) -> Unpacked {
+    fn fresh_dir(&self, state: &State, new: &Verified) -> String {
         let home = self.dir.join(&new.name);
-        let is_free = |dir: &String| !home.join(dir).exists() && state.copies().all(|copy| copy.dir != *dir);
-        let mut dirs = (1..u32::MAX).map(|number| format!("{}_{number}", new.version));
-        Unpacked {
-            release: Release {
-                version: new.version.clone(),
-                digest: new.head().manifest_digest(),
-            },
-            dir: dirs.find(is_free).unwrap_or_default(),
-            config: Config::default(),
+        let mut number = 1;
+        loop {
+            let dir = format!("{}_{number}", new.version);
+            if !home.join(&dir).exists() && state.copies().all(|copy| copy.dir != dir) {
+                return dir;
+            }
+            number += 1;
         }
     }
 
-    fn switch(&self, name: &str, old: &State, new: &State) -> Result<Change> {
-        let path = self.dir.join(name).join(STATE_FILE);
-        if old != new {
-            let bytes = serde_json::to_vec_pretty(new).map_err(io::Error::other);
-            write(&path, &bytes.map_err(|error| Error::io("write", &path, &error))?)?;
-        } else if path.exists() {
+    /// Creates the directory of a bundle.
+    fn make_home(&self, name: &str) -> Result<PathBuf> {
+        let home = self.dir.join(name);
+        files::make_dir(&home, 0o755, Folder::Data).map_err(|error| Error::io("create", &home, &error))?;
+        // A killed process may have created the two directories without syncing their names.
+        sync(&self.dir)?;
+        sync(&home)?;
+        Ok(home)
+    }
+
+    fn write(&self, path: &Path, bytes: &[u8]) -> Result<()> {
+        if fs::read(path).is_ok_and(|present| present == bytes) {
             // An earlier attempt may have been killed between its rename and its sync.
-            sync(&path)?;
+            return sync(path);
         }
-        let [current, previous] = new.running();
-        Ok(Change {
-            current: current.map(|copy| self.installed(name, copy)),
-            previous: previous.map(|copy| copy.release.version.clone()),
-            changed: old != new,
-        })
+        // Planted: a crash can leave half a file.
+        if palyra_fault::planted("bundle-switch-in-place") {
+            let written = fs::write(path, bytes).and_then(|()| fs::File::open(path)?.sync_all());
+            return sync(path).and(written.map_err(|error| Error::io("write", path, &error)));
+        }
+        let written = self.reserve().replace(path, bytes, 0o644, Folder::Data);
+        written.map_err(|error| Error::io("write", path, &error))
     }
 }
 
-fn write(path: &Path, bytes: &[u8]) -> Result<()> {
-    // Planted: a crash can leave half a file.
-    if palyra_fault::planted("bundle-switch-in-place") {
-        let written = fs::write(path, bytes).and_then(|()| fs::File::open(path)?.sync_all());
-        return sync(path).and(written.map_err(|error| Error::io("write", path, &error)));
+fn release_of(new: &Verified) -> Release {
+    Release {
+        version: new.version.clone(),
+        digest: new.head().manifest_digest(),
     }
-    files::replace(path, bytes, Mode::Initial(0o644), Folder::Data)
-        .map_err(|error| Error::io("write", path, &error))
 }
 
 /// Makes the directory entry of `path` durable.

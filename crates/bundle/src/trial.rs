@@ -20,6 +20,9 @@ pub struct Trial {
     pub start_within_ms: u64,
     /// How long it must then stay healthy.
     pub healthy_for_ms: u64,
+    /// Whether the services' data are copied before the trial, and put back if it fails.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restore_data: bool,
 }
 
 /// The table `[trial]` of `bundle.toml`.
@@ -30,21 +33,24 @@ pub(crate) struct TrialTable {
     check: String,
     start_within: Option<String>,
     healthy_for: Option<String>,
+    #[serde(default)]
+    restore_data: bool,
 }
 
 impl TrialTable {
     pub(crate) fn read(self) -> Result<Trial, String> {
-        let ms = |key: &str, text: Option<String>, usual: &str| {
-            let time = palyra_host::duration::parse(text.as_deref().unwrap_or(usual));
-            let time = time.map_err(|why| format!("`{key}` in [trial]: {why}"))?;
-            Ok::<_, String>(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
-        };
         Ok(Trial {
             check: self.check,
-            start_within_ms: ms("start_within", self.start_within, "1m")?,
-            healthy_for_ms: ms("healthy_for", self.healthy_for, "30s")?,
+            start_within_ms: millis("start_within", self.start_within.as_deref().unwrap_or("1m"))?,
+            healthy_for_ms: millis("healthy_for", self.healthy_for.as_deref().unwrap_or("30s"))?,
+            restore_data: self.restore_data,
         })
     }
+}
+
+fn millis(key: &str, text: &str) -> Result<u64, String> {
+    let time = palyra_host::duration::parse(text).map_err(|why| format!("`{key}` in [trial]: {why}"))?;
+    Ok(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
 impl Trial {
@@ -52,6 +58,8 @@ impl Trial {
     pub(crate) fn validate(&self, checks: &[String], has_services: bool) -> Result<(), String> {
         if self.start_within_ms.max(self.healthy_for_ms) > PHASE_MAX_MS {
             Err("`start_within` and `healthy_for` in [trial] can each be at most 10m".to_owned())
+        } else if self.restore_data && !has_services {
+            Err("`restore_data` in [trial] copies the data of services, and the bundle has none".to_owned())
         } else if checks.contains(&self.check) || (self.check.is_empty() && has_services) {
             Ok(())
         } else {
@@ -72,12 +80,27 @@ pub struct Failure {
 }
 
 impl Failure {
+    pub(crate) const NOT_STARTED: &str = "start_failed";
+    pub(crate) const UNHEALTHY: &str = "check_failed";
+
     /// Creates a failure.
     pub fn new(code: &str, reason: impl Into<String>) -> Failure {
         Failure {
             code: code.to_owned(),
             reason: reason.into(),
         }
+    }
+
+    pub(crate) fn not_started(cause: &str) -> Failure {
+        Failure::new(Failure::NOT_STARTED, format!("could not start: {cause}"))
+    }
+
+    pub(crate) fn unhealthy(reason: String) -> Failure {
+        Failure::new(Failure::UNHEALTHY, reason)
+    }
+
+    pub(crate) fn unrecorded(cause: &str) -> Failure {
+        Failure::new("bundle_failed", format!("could not be recorded: {cause}"))
     }
 
     /// The failure of a trial that has begun `starts` times, if it may not begin again.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use palyra_bundle::{Bundle, Manifest, Store, Trust};
+use palyra_bundle::{Bundle, Files, Manifest, Store, Trust};
 
 #[test]
 fn format_1_installs_and_its_state_file_opens() {
@@ -13,7 +13,7 @@ fn format_1_installs_and_its_state_file_opens() {
     let (verified, dir) = (trust.verify(bundle.head()).unwrap(), tempfile::tempdir().unwrap());
     let mut archive = bundle.archive("any").unwrap();
     Store::open(dir.path())
-        .install(&verified, "any", &mut archive, &mut |_, _| Ok(()))
+        .install(&verified, "any", Files::Archive(&mut archive), None)
         .unwrap();
 
     let state = dir.path().join("hello/state.json");

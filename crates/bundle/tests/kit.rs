@@ -7,7 +7,7 @@ use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use palyra_bundle::{
-    Archive, FORMAT, FileEntry, Head, Manifest, Mode, NAMESPACE, Rules, Store, Trust, Verified, digest,
+    Archive, FORMAT, FileEntry, Files, Head, Manifest, Mode, NAMESPACE, Rules, Store, Trust, Verified, digest,
 };
 use proptest::test_runner::{Config, RngSeed};
 use tar::{EntryType, Header};
@@ -167,8 +167,8 @@ pub(crate) fn install(dir: &Path, version: &str, content: &str) -> palyra_bundle
         .install(
             &verified(&manifest)?,
             "any",
-            &mut archive.as_slice(),
-            &mut |_, _| Ok(()),
+            Files::Archive(&mut archive.as_slice()),
+            None,
         )
         .map(drop)
 }

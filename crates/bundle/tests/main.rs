@@ -10,4 +10,5 @@ mod programs;
 mod refusals;
 mod root;
 mod settings;
+mod templates;
 mod trials;

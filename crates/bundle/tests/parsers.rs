@@ -96,7 +96,7 @@ fn list_of_keys_accepts_what_editors_save_and_explains_mistakes() {
 fn manifest_with_unknown_repeated_or_excessive_values_is_refused() {
     let text = String::from_utf8(honest(&[("a", "one")]).0.encode()).unwrap();
     for (old, new, cause) in [
-        ("\"format\": 1", "\"format\": 3, \"more\": 1", "format 3"),
+        ("\"format\": 1", "\"format\": 4, \"more\": 1", "format 4"),
         ("\"format\": 1", "\"format\": 2", "need format 1"),
         ("\"1\"", "\"1+7\"", "need format 2"),
         (

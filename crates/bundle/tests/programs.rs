@@ -229,7 +229,10 @@ fn rollback_after_a_key_rotation_names_the_installation() {
     install(dir.path(), "2", "two").unwrap();
     let rotated = Trust::parse(&Key::new(2).entry("*")).unwrap();
     let error = Store::at(dir.path())
-        .rollback("hello", &rotated, "any", &mut |_, _| Ok(()))
+        .previous("hello")
+        .unwrap()
+        .unwrap()
+        .check(&rotated, "any")
         .unwrap_err();
     assert!(
         error.code == code::UNTRUSTED && error.next.contains("palyra bundle install hello@1+7"),

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use palyra_bundle::{Head, Manifest, Store, Trust, check_files, code, store, unpack};
+use palyra_bundle::{Head, Manifest, State, Store, Trust, check_files, code, unpack};
 use tar::EntryType;
 
 use crate::kit::{Key, armor, entry, file, honest, install, manifest, tar, verified};
@@ -249,15 +249,15 @@ fn old_version_cannot_be_replayed() {
     for version in ["1", "2", "3", "2"] {
         install(dir.path(), version, "one").unwrap();
     }
-    assert_eq!(install(dir.path(), "1", "one").unwrap_err().code, store::OLDER);
-    assert_eq!(install(dir.path(), "2.5", "one").unwrap_err().code, store::OLDER);
-    Store::at(dir.path()).remove("hello").unwrap();
-    assert_eq!(install(dir.path(), "2", "one").unwrap_err().code, store::OLDER);
+    assert_eq!(install(dir.path(), "1", "one").unwrap_err().code, code::OLDER);
+    assert_eq!(install(dir.path(), "2.5", "one").unwrap_err().code, code::OLDER);
+    Store::at(dir.path()).update("hello", State::remove).unwrap();
+    assert_eq!(install(dir.path(), "2", "one").unwrap_err().code, code::OLDER);
 }
 
 #[test]
 fn version_cannot_get_other_contents() {
     let dir = tempfile::tempdir().unwrap();
     install(dir.path(), "1", "one").unwrap();
-    assert_eq!(install(dir.path(), "1", "two").unwrap_err().code, store::REUSED);
+    assert_eq!(install(dir.path(), "1", "two").unwrap_err().code, code::REUSED);
 }

@@ -1,6 +1,6 @@
 //! Which keys may act as root, and the root runner's way to copy a bundle.
 
-use palyra_bundle::{AGENT, Head, KEYS, Store, Trust, code};
+use palyra_bundle::{AGENT, Files, Head, KEYS, Store, Trust, code};
 
 use crate::kit::{Key, honest, verified};
 
@@ -54,11 +54,12 @@ fn import_takes_only_the_signed_contents() {
         tempfile::tempdir().unwrap(),
         verified(&honest(&[("a", "one"), ("b/c", "two")]).0).unwrap(),
     );
-    let import =
-        |files: &str| Store::at(dir.path()).import(&new, "linux", &mut files.as_bytes(), &mut |_, _| Ok(()));
+    let import = |files: &str| {
+        Store::at(dir.path()).install(&new, "linux", Files::Contents(&mut files.as_bytes()), None)
+    };
     for altered in ["onetwO", "onetw", ""] {
         assert_eq!(import(altered).unwrap_err().code, code::ALTERED);
     }
-    let installed = import("onetwo").unwrap().current.unwrap();
+    let installed = import("onetwo").unwrap();
     assert_eq!(std::fs::read(installed.dir.join("b/c")).unwrap(), b"two");
 }

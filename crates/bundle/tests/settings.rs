@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use palyra_bundle::store::UNFIT;
-use palyra_bundle::{Config, Failure, Manifest, Report, Rule, Rules, Store, code, secret_of, source};
+use palyra_bundle::{Config, Failure, Files, Manifest, Report, Rule, Rules, Store, code, secret_of, source};
 use proptest::collection::{btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;
@@ -49,10 +48,11 @@ fn on_port(port: &str) -> Config {
 
 fn install(store: &Store, manifest: &Manifest, config: Option<Config>) -> Result<bool, &'static str> {
     let new = verified(manifest).unwrap();
-    let change = store
-        .with_config(config)
-        .import(&new, "linux", &mut &b"one"[..], &mut |_, _| Ok(()));
-    change.map(|it| it.changed).map_err(|error| error.code)
+    let staged = store.stage(&new, "linux", Files::Contents(&mut &b"one"[..]), config);
+    let copy = staged.map_err(|error| error.code)?;
+    let is_rewritten = store.seal(&new, &copy).unwrap();
+    store.update("hello", |state| state.install(copy, true)).unwrap();
+    Ok(is_rewritten)
 }
 
 /// A store in which version 1 has passed its trial, on port 8090.
@@ -60,7 +60,7 @@ fn configured() -> (tempfile::TempDir, Store) {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path());
     install(&store, &manifest("1"), Some(on_port("8090"))).unwrap();
-    store.end_trial("hello", None).unwrap();
+    store.update("hello", |state| state.end_trial(None)).unwrap();
     (dir, store)
 }
 
@@ -147,7 +147,7 @@ fn store_refuses_a_configuration_that_the_manifest_does_not_declare() {
     ] {
         assert_eq!(
             install(&store, &manifest("2"), Some(unfit.clone())),
-            Err(UNFIT),
+            Err(code::UNFIT),
             "{unfit:?}"
         );
     }
@@ -157,7 +157,7 @@ fn store_refuses_a_configuration_that_the_manifest_does_not_declare() {
 #[test]
 fn failed_trial_restores_the_earlier_settings() {
     let (dir, store) = configured();
-    let before = (settings(&store), store.report("hello").unwrap());
+    let before = (settings(&store), store.state("hello").unwrap().report());
     let expected = json!({"debug": false, "greeting": "Ahoj", "mode": "shop", "port": 8090, "site": "lab"});
     assert_eq!(
         (&before.0, &before.1.config),
@@ -168,13 +168,18 @@ fn failed_trial_restores_the_earlier_settings() {
         // A restart deletes the files that nothing names.
         assert_eq!(settings(&Store::open(dir.path()))["port"], 9000);
         assert_eq!(
-            store.report("hello").unwrap(),
+            store.state("hello").unwrap().report(),
             before.1,
             "a trial proves nothing yet"
         );
-        store.end_trial("hello", Some(Failure::cancelled())).unwrap();
+        store
+            .update("hello", |state| state.end_trial(Some(Failure::cancelled())))
+            .unwrap();
         assert_eq!(
-            (settings(&Store::open(dir.path())), store.report("hello").unwrap()),
+            (
+                settings(&Store::open(dir.path())),
+                store.state("hello").unwrap().report()
+            ),
             before
         );
     }
@@ -189,8 +194,11 @@ fn changed_settings_file_is_noticed_and_repaired_without_a_trial() {
     assert_eq!(current.check_contents("linux").unwrap_err().code, code::ALTERED);
     assert_eq!(install(&store, &manifest("1"), Some(on_port("8090"))), Ok(true));
     assert_eq!(
-        (current.check_contents("linux"), store.trial("hello")),
-        (Ok(()), Ok(None))
+        (
+            current.check_contents("linux"),
+            store.state("hello").unwrap().tried()
+        ),
+        (Ok(()), None)
     );
 }
 
@@ -205,7 +213,8 @@ fn manual_install_carries_over_what_the_new_version_declares() {
         (smaller, config(&[("port", "8090")], &[])),
     ] {
         install(&store, &manifest, None).unwrap();
-        let current = store.end_trial("hello", None).unwrap().current.unwrap();
+        store.update("hello", |state| state.end_trial(None)).unwrap();
+        let current = store.current("hello").unwrap().unwrap();
         assert_eq!((current.version, current.config), (manifest.version, expected));
         assert_eq!(settings(&store)["port"], 8090);
     }
@@ -215,16 +224,25 @@ fn manual_install_carries_over_what_the_new_version_declares() {
 fn forget_removes_a_secret_from_the_trial_and_from_the_version_to_go_back_to() {
     let (dir, store) = configured();
     install(&store, &manifest("2"), None).unwrap();
-    assert!(!store.forget("hello", &["brno@7.2".to_owned()]).unwrap().changed);
-    assert_eq!(store.report("hello").unwrap().secrets, [BRNO.to_owned()].into());
-    assert!(store.forget("hello", &[BRNO.to_owned()]).unwrap().changed);
+    store
+        .update("hello", |state| state.forget(&["brno@7.2".to_owned()].into()))
+        .unwrap();
+    assert_eq!(
+        store.state("hello").unwrap().report().secrets,
+        [BRNO.to_owned()].into()
+    );
+    store
+        .update("hello", |state| state.forget(&[BRNO.to_owned()].into()))
+        .unwrap();
     assert!(
         !fs::read_to_string(dir.path().join("hello/state.json"))
             .unwrap()
             .contains(BRNO)
     );
     assert_eq!(settings(&store)["port"], 8090);
-    store.end_trial("hello", Some(Failure::cancelled())).unwrap();
+    store
+        .update("hello", |state| state.end_trial(Some(Failure::cancelled())))
+        .unwrap();
     assert_eq!(settings(&store)["port"], 8090);
 }
 
@@ -240,8 +258,11 @@ fn manifest_and_state_with_a_configuration_keep_their_bytes() {
     );
     // The cluster compares this digest with its own, so neighbouring releases must compute the same one.
     assert_eq!(
-        store.report("hello").unwrap().to_string(),
-        "highest=1 config=f69d6b2546ee63adcf8f secret=brno@7.1"
+        store.state("hello").unwrap().report().to_string(),
+        format!(
+            "highest=1 config=f69d6b2546ee63adcf8f secret=brno@7.1 digest={}",
+            &palyra_bundle::digest(&bytes)[..20]
+        )
     );
 }
 

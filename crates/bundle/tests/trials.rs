@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use palyra_bundle::{Failure, Head, Manifest, Service, Store, Trial, Trust, code};
+use palyra_bundle::{Failure, Files, Head, Manifest, Service, Store, Trial, Trust, code};
 
 use crate::kit::{Key, honest, verified};
 
@@ -11,6 +11,7 @@ fn on_trial(version: &str) -> Manifest {
         check: "up".to_owned(),
         start_within_ms: 60_000,
         healthy_for_ms: 30_000,
+        restore_data: false,
     };
     Manifest {
         format: 2,
@@ -39,7 +40,7 @@ pub(crate) fn with_service(edit: impl FnOnce(&mut Service)) -> Manifest {
 fn install(store: &Store, version: &str) {
     let new = verified(&on_trial(version)).unwrap();
     store
-        .import(&new, "linux", &mut &b"one"[..], &mut |_, _| Ok(()))
+        .install(&new, "linux", Files::Contents(&mut &b"one"[..]), None)
         .unwrap();
 }
 
@@ -66,12 +67,18 @@ fn failed_versions_leave_no_trace() {
         install(&store, version);
         assert_eq!(versions(&Store::open(dir.path())), during);
         store
-            .end_trial("hello", (!passes).then(Failure::cancelled))
+            .update("hello", |state| {
+                state.end_trial((!passes).then(Failure::cancelled))
+            })
             .unwrap();
         assert_eq!(versions(&store), after);
     }
     install(&store, "3");
-    assert_eq!(store.trial("hello"), Ok(None), "a repair has no trial");
+    assert_eq!(
+        store.state("hello").unwrap().tried(),
+        None,
+        "a repair has no trial"
+    );
 }
 
 #[test]
@@ -79,14 +86,19 @@ fn trial_begins_three_times_and_keeps_its_job() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path());
     install(&store, "1");
-    let failures = [Some("J1"), None, None, None].map(|job| store.begin_trial("hello", job).unwrap());
+    let failures = [Some("J1"), None, None, None]
+        .map(|job| store.update("hello", |state| state.begin_trial(job)).unwrap());
     assert_eq!(
         failures.each_ref().map(Option::is_some),
         [false, false, false, true]
     );
-    store.end_trial("hello", failures[3].clone()).unwrap();
+    store
+        .update("hello", |state| state.end_trial(failures[3].clone()))
+        .unwrap();
     install(&store, "2");
-    store.begin_trial("hello", Some("J2")).unwrap();
+    store
+        .update("hello", |state| state.begin_trial(Some("J2")))
+        .unwrap();
     golden(
         "trial.json",
         &fs::read(dir.path().join("hello/state.json")).unwrap(),

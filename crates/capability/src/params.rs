@@ -69,6 +69,14 @@ impl Params {
         }))
     }
 
+    /// The values in a parameter's `one_of`.
+    pub(super) fn choices(&self, name: &str) -> &[String] {
+        self.0
+            .get(name)
+            .and_then(|rule| rule.one_of.as_deref())
+            .unwrap_or_default()
+    }
+
     /// Checks a job's input. Returns the program with the values in its arguments, and its standard input.
     pub fn bind(&self, program: &Program, input: &[u8]) -> Result<(Program, Vec<u8>), String> {
         let given = match json::parse(input) {

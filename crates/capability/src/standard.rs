@@ -3,8 +3,10 @@
 
 use toml::{Table, Value};
 
-use super::Entry;
+use super::{Action, Capability, Entry, MAX_CAPABILITIES, Program};
 
+/// The name of the capability that reads the log of a unit.
+pub const LOGS_READ: &str = "logs.read";
 const SCRIPT: &str = include_str!("standard.sh");
 
 fn definitions() -> Table {
@@ -14,7 +16,7 @@ fn definitions() -> Table {
 }
 
 fn takes_unit(name: &str) -> bool {
-    name.starts_with("service.") || name == "logs.read"
+    name.starts_with("service.") || name == LOGS_READ
 }
 
 /// Whether the capability would stop the agent without the check that it can start again.
@@ -38,6 +40,47 @@ pub(super) fn call(entry: &mut Entry, function: &str) {
 #[must_use]
 pub fn standard_call(args: &[String]) -> Option<&[String]> {
     args.get(3..).filter(|_| args[1] == SCRIPT)
+}
+
+/// The argument that names the unit, if this is the program of the standard [`LOGS_READ`].
+pub fn log_unit(program: &Program) -> Option<&str> {
+    match standard_call(&program.args)? {
+        [function, unit, ..] if function == "logs_read" => Some(unit),
+        _ => None,
+    }
+}
+
+/// The units whose logs this capability reads; none unless it is the standard [`LOGS_READ`].
+pub fn log_units(capability: &Capability) -> &[String] {
+    match (&capability.action, &capability.params) {
+        (Action::Program(program), Some(params)) if log_unit(program).is_some() => params.choices("unit"),
+        _ => &[],
+    }
+}
+
+/// Adds units to the standard [`LOGS_READ`] among `all`, or adds that capability for them alone. The owner's own
+/// program of that name stays as it is.
+pub fn open_logs(all: &mut Vec<Capability>, units: &[String]) {
+    if units.is_empty() {
+        return;
+    }
+    let has_room = all.len() < MAX_CAPABILITIES;
+    let present = all.iter_mut().find(|capability| capability.name == LOGS_READ);
+    let listed = present.as_deref().map_or(&[][..], log_units);
+    let is_standard = !listed.is_empty();
+    let entry = Entry {
+        builtin: Some(LOGS_READ.to_owned()),
+        units: [listed, units].concat(),
+        ..Entry::default()
+    };
+    match (present, super::check(entry, std::path::Path::new("/"))) {
+        (Some(present), Ok(opened)) if is_standard => {
+            present.params = opened.params;
+            present.input_schema = opened.input_schema;
+        }
+        (None, Ok(opened)) if has_room => all.push(opened),
+        _ => {}
+    }
 }
 
 /// Returns the spellings that a job may use for the listed units: with and without `.service`.

@@ -1,25 +1,29 @@
-//! The bundles on this machine: docs/reference/bundles.md. [`Keys`] is the owner's list of trusted keys, `fetch`
-//! downloads a version, `jobs` changes the [`Store`], `trial` tries a new version, `drift` notices local changes, and
-//! `offer` decides which capabilities the installed ones add.
+//! The bundles on this machine: docs/reference/bundles.md. [`palyra_bundle::life`] decides what happens to each, and
+//! `driver` performs that with `stage`, `observe`, `drift` and `reports`. `jobs` brings the cluster's orders, and
+//! `fetch` downloads a version. [`Keys`] is the owner's list of trusted keys, and `offer` decides which capabilities the
+//! installed versions add.
 //!
 //! Invariants: nothing is unpacked or offered unless the owner's list, as it is at that moment, accepts its signatures;
 //! a problem with a bundle never fails a start or a reload; the files of a running job are not deleted.
 
 mod drift;
+pub(crate) mod driver;
 pub(crate) mod fetch;
 pub(crate) mod jobs;
 mod keys;
+mod observe;
 pub(crate) mod offer;
+mod reports;
 pub(crate) mod services;
+mod stage;
 pub(crate) mod stand_in;
-pub(crate) mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use palyra_bundle::{AGENT, Installed, Store, explain, platform};
+use palyra_bundle::{AGENT, State, Store, explain, platform};
 use palyra_capability::{Capability, Program};
 use palyra_host::error::{Error, Kind, Result};
 use palyra_runner::services::{label, unit};
@@ -74,14 +78,14 @@ impl Context {
 /// The running agent's bundles.
 pub(crate) struct Bundles {
     pub(crate) store: Store,
-    /// The facts that say which versions are offered, and what is not.
-    facts: Arc<Extra>,
+    pub(crate) reports: reports::Reports,
+    mailboxes: driver::Mailboxes,
     pub(crate) pins: Arc<Pins>,
     /// Whether the agent has been asked to stop.
     pub(crate) is_stopping: AtomicBool,
     dir: PathBuf,
     /// The job that changes the store holds this lock.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    turn: tokio::sync::Mutex<()>,
     shared: Mutex<Shared>,
 }
 
@@ -91,21 +95,23 @@ struct Shared {
     own: Offer,
     /// The directories from which the worker took its tools at the start.
     tools: Option<Vec<PathBuf>>,
-    /// The bundles whose files or units differ from what was installed.
-    altered: BTreeSet<String>,
+    /// The problem of each bundle that is not offered.
+    refused: BTreeMap<String, String>,
 }
 
 impl Bundles {
     /// Opens the store of the data directory `data`, which the caller has locked.
     fn open(data: &Path, facts: Arc<Extra>) -> Bundles {
         let dir = data.join(DIR);
+        let store = Store::open(&dir);
         Bundles {
-            store: Store::open(&dir),
-            facts,
+            reports: reports::Reports::new(&store, facts),
+            store,
+            mailboxes: driver::Mailboxes::default(),
             pins: Arc::new(Pins::new(dir.clone())),
             is_stopping: AtomicBool::default(),
             dir,
-            turn: Arc::default(),
+            turn: tokio::sync::Mutex::default(),
             shared: Mutex::default(),
         }
     }
@@ -120,77 +126,60 @@ impl Bundles {
     }
 
     /// Checks the installed bundles, and returns the capabilities and MCP servers that they add to the node's `own`,
-    /// their status, and their facts. Blocks on the disk.
+    /// and their status. Blocks on the disk.
     pub(crate) fn offer(
         &self,
         owners: &NodeConfig,
         options: &Options,
         keys: Keys,
         own: &[Capability],
-    ) -> (Vec<Capability>, Vec<BundleStatus>, BTreeMap<String, String>) {
+    ) -> (Vec<Capability>, Vec<BundleStatus>) {
         let worker = match &options.worker {
             Some(file) => Config::read(file).ok(),
             None => owners.worker.clone(),
         };
         let mut offer = Offer::new(keys, own, worker);
         self.shared().own = offer.clone();
-        let (mut added, mut all, mut facts) = (Vec::new(), stored(&self.store), BTreeMap::new());
+        let mut all = stored(&self.store);
+        let mut added = Vec::new();
+        let mut offered = BTreeSet::new();
         for bundle in all.iter_mut().filter(|bundle| !bundle.version.is_empty()) {
             match offer.add_installed(&self.store, &bundle.name) {
                 Ok(entries) => {
                     added.extend(entries);
-                    // The cluster learns of a version only when it has passed its trial.
-                    let healthy = if bundle.on_trial {
-                        &bundle.previous
-                    } else {
-                        &bundle.version
-                    };
-                    let fact = (palyra_types::facts::bundle(&bundle.name), healthy.clone());
-                    facts.extend((!healthy.is_empty()).then_some(fact));
+                    offered.insert(bundle.name.clone());
                 }
                 Err(error) => bundle.problem = explain(&error),
             }
         }
-        facts.extend(
-            crate::base::version::bundle_version().map(|it| (palyra_types::facts::bundle(AGENT), it)),
-        );
-        facts.extend(all.iter().filter_map(|it| self.state_fact(&it.name)));
+        self.reports.set_offered(offered);
         let mut shared = self.shared();
-        let directory =
-            |entry: &Capability| Some((entry.name.clone(), entry.mcp_server()?.directory.clone()));
-        self.pins
-            .set_servers(added.iter().filter_map(directory).collect());
-        let has_tools = |bundle: &&BundleStatus| offer.worker.is_some() && !bundle.tools.is_empty();
-        let tools = all.iter().filter(has_tools).map(|bundle| bundle.dir.clone());
-        shared.tools.get_or_insert_with(|| tools.collect());
-        (added, all, facts)
-    }
-
-    fn state_fact(&self, name: &str) -> Option<(String, String)> {
-        let mut report = self.store.report(name).ok()?;
-        report.is_altered = self.shared().altered.contains(name);
-        let text = Some(report.to_string()).filter(|it| !it.is_empty())?;
-        Some(([palyra_types::facts::STATE, name].concat(), text))
-    }
-
-    /// Reports whether a bundle differs from what was installed. Returns whether that is news.
-    fn set_altered(&self, name: &str, is_altered: bool) -> bool {
-        let is_news = match is_altered {
-            true => self.shared().altered.insert(name.to_owned()),
-            false => self.shared().altered.remove(name),
-        };
-        if is_news && is_altered {
-            tracing::warn!("a file or a unit of the bundle {name} was changed on this machine");
-        }
-        if let Some(fact) = self.state_fact(name).filter(|_| is_news) {
-            self.facts.amend(fact);
-        }
-        is_news
+        let servers = added
+            .iter()
+            .filter_map(|entry| Some((entry.name.clone(), entry.mcp_server()?.directory.clone())));
+        self.pins.set_servers(servers.collect());
+        let with_tools = all
+            .iter()
+            .filter(|bundle| offer.worker.is_some() && !bundle.tools.is_empty());
+        shared
+            .tools
+            .get_or_insert_with(|| with_tools.map(|bundle| bundle.dir.clone()).collect());
+        let refused = all.iter().filter(|bundle| !bundle.problem.is_empty());
+        shared.refused = refused
+            .map(|bundle| (bundle.name.clone(), bundle.problem.clone()))
+            .collect();
+        (added, all)
     }
 
     /// The names of the checks of the versions that are on trial. Blocks on the disk.
     pub(crate) fn checks_on_trial(&self) -> Vec<String> {
-        let heads = names(&self.store).filter_map(|name| self.store.trial(&name).ok()??.head().ok());
+        let store = &self.store;
+        let heads = names(store).filter_map(|name| {
+            store
+                .installed(&name, store.state(&name).ok()?.tried()?)
+                .head()
+                .ok()
+        });
         heads.flat_map(|head| head.manifest().check_names()).collect()
     }
 
@@ -211,32 +200,36 @@ impl Bundles {
 
     /// Finds one of the `offered` bundles that a start with these keys would refuse, and says why. Blocks on the disk.
     pub(crate) fn find_lost(&self, keys: &Keys, offered: &[BundleStatus]) -> Option<String> {
-        let check = |name: &str| {
-            self.store
-                .current(name)?
-                .map(|it| it.check(&keys.read()?, &platform()))
-                .transpose()
-        };
-        let mut offered = offered.iter().filter(|it| it.problem.is_empty());
-        offered.find_map(|it| {
-            Some(format!(
-                "the bundle {}: {}",
-                it.name,
-                explain(&check(&it.name).err()?)
-            ))
-        })
+        offered
+            .iter()
+            .filter(|bundle| bundle.problem.is_empty())
+            .find_map(|bundle| {
+                let error = self.check(&bundle.name, keys).err()?;
+                Some(format!("the bundle {}: {}", bundle.name, explain(&error)))
+            })
     }
 
-    /// Deletes the versions that nothing uses. The caller holds the turn, and has had the store's state offered.
-    fn collect(&self) {
+    fn check(&self, name: &str, keys: &Keys) -> palyra_bundle::Result<()> {
+        if let Some(current) = self.store.current(name)? {
+            current.check(&keys.read()?, &platform())?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the versions of a bundle that nothing uses. The store's state must have been offered.
+    fn collect(&self, name: &str) {
         let shared = self.shared();
         let mut used = self.pins.paths();
         used.extend(shared.tools.iter().flatten().cloned());
         drop(shared);
-        for name in names(&self.store) {
-            let in_use = |dir: &Path| used.iter().any(|path| path.starts_with(dir));
-            self.store.collect(&name, &in_use);
-        }
+        self.store
+            .collect(name, &|dir| used.iter().any(|path| path.starts_with(dir)));
+    }
+
+    /// Sets space aside for the way back. A download has checked that there is room, and on a full disk the spares
+    /// that are left must do.
+    fn fill_reserve(&self) {
+        let _ = self.store.reserve().fill();
     }
 }
 
@@ -252,34 +245,37 @@ fn units(manifest: &palyra_bundle::Manifest) -> Vec<String> {
 
 /// Describes the store without checking signatures or files.
 fn stored(store: &Store) -> Vec<BundleStatus> {
-    let describe = |name: &str| -> palyra_bundle::Result<BundleStatus> {
-        let version = |it: &Option<Installed>| it.iter().map(|it| it.version.as_str()).collect();
-        let current = store.current(name)?;
-        let head = current.as_ref().and_then(|it| it.head().ok());
-        let manifest = head.as_ref().map(palyra_bundle::Head::manifest);
-        Ok(BundleStatus {
-            name: name.to_owned(),
-            version: version(&current),
-            on_trial: store.trial(name)?.is_some(),
-            previous: version(&store.previous(name)?),
-            services: manifest.map(units).unwrap_or_default(),
-            highest: store.highest(name)?.map(String::from).unwrap_or_default(),
-            capabilities: manifest.map(|it| it.capability_names()).unwrap_or_default(),
-            tools: manifest.map(|it| it.tool_names()).unwrap_or_default(),
-            dir: current.map(|it| it.dir).unwrap_or_default(),
-            problem: String::new(),
-        })
-    };
-    let all = names(store).map(|name| {
-        describe(&name).unwrap_or_else(|error| BundleStatus {
-            name,
-            problem: explain(&error),
-            ..BundleStatus::default()
-        })
-    });
+    let mut all = Vec::from_iter(names(store).map(|name| describe(store, name)));
     // A first installation that failed leaves an empty directory.
-    all.filter(|it| it.on_trial || !it.highest.is_empty() || !it.problem.is_empty())
-        .collect()
+    all.retain(|bundle| bundle.on_trial || !bundle.highest.is_empty() || !bundle.problem.is_empty());
+    all
+}
+
+fn describe(store: &Store, name: String) -> BundleStatus {
+    let mut status = BundleStatus {
+        name,
+        ..BundleStatus::default()
+    };
+    let state = store.state(&status.name).unwrap_or_else(|error| {
+        status.problem = explain(&error);
+        State::default()
+    });
+    status.on_trial = state.tried().is_some();
+    status.previous = state
+        .previous()
+        .map_or(String::new(), |copy| copy.release.version.to_string());
+    status.highest = state.highest().map_or(String::new(), ToString::to_string);
+    if let Some(running) = state.running() {
+        let installed = store.installed(&status.name, running);
+        if let Ok(head) = installed.head() {
+            status.services = units(head.manifest());
+            status.capabilities = head.manifest().capability_names();
+            status.tools = head.manifest().tool_names();
+        }
+        status.version = installed.version.into();
+        status.dir = installed.dir;
+    }
+    status
 }
 
 /// Lists the bundles in a data directory, also removed ones. Only a running agent checks them.

@@ -11,9 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use palyra_bundle::life::{CheckEnd, CheckResult};
 use palyra_capability::text::plain;
 use palyra_capability::{Action, Capability, Outcome, exec, health, standard_call};
-use palyra_types::facts::{CAUSE, CHECK, Health};
+use palyra_types::facts::{CAUSE, CHECK};
 use palyra_types::limits::CHECK_CAUSE;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -21,7 +22,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::base::pins::Pins;
 use crate::data_dir::DataDir;
-use crate::facts::Extra;
+use crate::facts::{Extra, Group};
 use crate::runner_client;
 use damping::{Damper, Reading};
 
@@ -46,7 +47,33 @@ struct Running {
     is_on_trial: bool,
     /// Asks for a run whose result counts at once. The task drops the sender afterwards.
     requests: mpsc::Sender<oneshot::Sender<()>>,
+    latest: Arc<Latest>,
     _task: JoinSet<()>,
+}
+
+/// The last result of a check, before any damping.
+#[derive(Default)]
+struct Latest {
+    result: watch::Sender<Option<CheckResult>>,
+    /// A run of the check holds this lock.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Latest {
+    /// Returns the last result. Runs the check first if it has none, or if `reruns`.
+    async fn get(&self, checks: &Checks, check: &Capability, reruns: bool) -> CheckResult {
+        if let Some(result) = self.result.borrow().clone().filter(|_| !reruns) {
+            return result;
+        }
+        let _turn = self.turn.lock().await;
+        // The first run may have ended meanwhile.
+        if let Some(result) = self.result.borrow().clone().filter(|_| !reruns) {
+            return result;
+        }
+        let result = measure(checks, check).await;
+        self.result.send_replace(Some(result.clone()));
+        result
+    }
 }
 
 fn name_of(check: &Capability) -> &str {
@@ -74,7 +101,7 @@ impl Checks {
     }
 
     /// Replaces the definitions. An unchanged check keeps running. While the files have a `fault`, a check that is
-    /// missing may be its victim, and so becomes `unknown`. Only [`Checks::probe`] runs those `on_trial`.
+    /// missing may be its victim, and so becomes `unknown`. Only [`Checks::result`] runs those `on_trial`.
     pub(crate) fn set(self: &Arc<Self>, checks: Vec<Capability>, on_trial: &[String], fault: Option<&str>) {
         let mut running = self.running();
         running.retain(|name, it| checks.contains(&it.check) && it.is_on_trial == on_trial.contains(name));
@@ -82,13 +109,20 @@ impl Checks {
             running.entry(name_of(&check).to_owned()).or_insert_with(|| {
                 let (mut task, (requests, asked)) = (JoinSet::new(), mpsc::channel(4));
                 let is_on_trial = on_trial.iter().any(|it| it == name_of(&check));
+                let latest = Arc::<Latest>::default();
                 if !is_on_trial {
-                    task.spawn(repeat(Arc::downgrade(self), check.clone(), asked));
+                    task.spawn(repeat(
+                        Arc::downgrade(self),
+                        check.clone(),
+                        Arc::clone(&latest),
+                        asked,
+                    ));
                 }
                 Running {
                     check,
                     is_on_trial,
                     requests,
+                    latest,
                     _task: task,
                 }
             });
@@ -104,15 +138,20 @@ impl Checks {
         });
     }
 
-    /// Runs a check of a version that is on trial. Only the exit code 0 passes; the error is the cause.
-    pub(crate) async fn probe(&self, name: &str) -> Result<(), String> {
-        let check = self.running().get(name).map(|it| it.check.clone());
-        let reading = measure(
-            self,
-            &check.ok_or("the agent does not offer it; see `palyra node bundles`")?,
-        )
-        .await;
-        (reading.code == 0).then_some(()).ok_or(reading.cause)
+    /// The last result of a bundle's check, or a new one if `reruns`.
+    pub(crate) async fn result(&self, name: &str, reruns: bool) -> CheckResult {
+        let found = self
+            .running()
+            .get(name)
+            .map(|running| (running.check.clone(), Arc::clone(&running.latest)));
+        match found {
+            Some((check, latest)) => latest.get(self, &check, reruns).await,
+            None => CheckResult {
+                name: name.to_owned(),
+                end: CheckEnd::NotRun,
+                cause: "the agent does not offer it; see `palyra node bundles`".to_owned(),
+            },
+        }
     }
 
     /// Runs the shipped checks after a job that may have changed packages, and reports their results. The
@@ -151,9 +190,10 @@ fn change<T>(checks: &Checks, edit: impl FnOnce(&mut BTreeMap<String, Reading>) 
             (format!("{CAUSE}{name}"), it.cause.clone()),
         ]
     });
-    checks
-        .facts
-        .set_checks(facts.filter(|(_, value)| !value.is_empty()).collect());
+    checks.facts.set(
+        Group::Checks,
+        facts.filter(|(_, value)| !value.is_empty()).collect(),
+    );
     if before != *states
         && let Err(error) = data().and_then(|it| it.write_json(STORED, states, 0o600))
     {
@@ -162,11 +202,16 @@ fn change<T>(checks: &Checks, edit: impl FnOnce(&mut BTreeMap<String, Reading>) 
     edited
 }
 
-async fn repeat(checks: Weak<Checks>, check: Capability, mut asked: mpsc::Receiver<oneshot::Sender<()>>) {
+async fn repeat(
+    checks: Weak<Checks>,
+    check: Capability,
+    latest: Arc<Latest>,
+    mut asked: mpsc::Receiver<oneshot::Sender<()>>,
+) {
     let (mut damper, mut request) = (Damper::new(is_shipped(&check)), None);
     while let Some(checks) = checks.upgrade() {
         let (begun, name) = (Instant::now(), name_of(&check).to_owned());
-        let reading = measure(&checks, &check).await;
+        let reading = reading_of(latest.get(&checks, &check, true).await);
         let step = move || {
             // A reload may have removed the check meanwhile.
             let running = checks.running();
@@ -195,8 +240,20 @@ async fn repeat(checks: Weak<Checks>, check: Capability, mut asked: mpsc::Receiv
     }
 }
 
-/// Runs a check once. A program that cannot run, or that takes too long, is `unknown`.
-async fn measure(checks: &Checks, check: &Capability) -> Reading {
+/// A program that cannot run, or that takes too long, is `unknown`.
+fn reading_of(result: CheckResult) -> Reading {
+    let code = match result.end {
+        CheckEnd::Exited(code) => code,
+        CheckEnd::TimedOut | CheckEnd::NotRun => 3,
+    };
+    Reading {
+        code,
+        cause: result.cause,
+    }
+}
+
+/// Runs a check once.
+async fn measure(checks: &Checks, check: &Capability) -> CheckResult {
     let _pin = checks.pins.pin(check);
     let outcome = match &check.action {
         _ if check.user.is_some() => runner_client::check(check).await,
@@ -212,16 +269,24 @@ async fn measure(checks: &Checks, check: &Capability) -> Reading {
         _ => Outcome::NotBegun,
     };
     let result = outcome.into_result("");
-    let exit = result.as_ref().filter(|it| it.outcome == "succeeded");
-    let (code, text) = match exit.and_then(|it| serde_json::from_str::<(i32, String)>(&it.payload).ok()) {
-        Some(exit) => exit,
-        None => (3, result.map(|it| it.error_message).unwrap_or_default()),
+    let succeeded = result.as_ref().filter(|result| result.outcome == "succeeded");
+    let exit = succeeded.and_then(|result| serde_json::from_str::<(i32, String)>(&result.payload).ok());
+    let (end, text) = match (exit, result) {
+        (Some((code, text)), _) => (CheckEnd::Exited(code), text),
+        (None, Some(result)) if result.error_code == "timeout" => (CheckEnd::TimedOut, result.error_message),
+        (None, Some(result)) => (CheckEnd::NotRun, result.error_message),
+        (None, None) => (CheckEnd::NotRun, "it did not run".to_owned()),
     };
     // A plugin's measurements follow a bar, and its details follow the first line.
-    let cause = match text.trim().split(['|', '\n']).next().unwrap_or_default().trim() {
-        _ if Health::of_exit_code(code) == Health::Ok => String::new(),
-        "" => format!("exit code {code}"),
-        line => plain(line, CHECK_CAUSE),
+    let line = text.trim().split(['|', '\n']).next().unwrap_or_default().trim();
+    let cause = match end {
+        CheckEnd::Exited(0) => String::new(),
+        CheckEnd::Exited(code) if line.is_empty() => format!("exit code {code}"),
+        _ => plain(line, CHECK_CAUSE),
     };
-    Reading { code, cause }
+    CheckResult {
+        name: name_of(check).to_owned(),
+        end,
+        cause,
+    }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use palyra_client::{Connection, link};
 use palyra_proto::node::v1::ReportFactsRequest;
-use palyra_types::facts::{MCP_FAILING, UNAVAILABLE, check_of, digest, is_optional};
+use palyra_types::facts::{BUNDLE, MCP_FAILING, STATE, UNAVAILABLE, check_of, digest, is_optional};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -31,6 +31,9 @@ const BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_se
 
 /// How long a job that changed an [`Extra`] fact waits for the report.
 const EXTRA_WAIT: Duration = Duration::from_secs(10);
+
+/// How long the cluster keeps the facts of the last agent while this one looks at its bundles.
+const INCOMPLETE_WAIT: Duration = Duration::from_secs(5);
 
 /// The maximum number of failing MCP servers that are reported, so that the other facts still fit.
 const MCP_FAILING_MAX: usize = 8;
@@ -63,33 +66,43 @@ pub(crate) struct Extra {
     facts: watch::Sender<Facts>,
     /// Whether a change has not been sent yet.
     is_pending: watch::Sender<bool>,
+    /// Whether the agent has just started, and is still looking at its bundles.
+    is_incomplete: watch::Sender<bool>,
+}
+
+/// The part of the agent that sets a fact.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Group {
+    Checks,
+    Bundles,
+    Other,
+}
+
+impl Group {
+    fn of(fact: &str) -> Group {
+        if check_of(fact).is_some() {
+            Group::Checks
+        } else if fact.starts_with(BUNDLE) || fact.starts_with(STATE) {
+            Group::Bundles
+        } else {
+            Group::Other
+        }
+    }
 }
 
 impl Extra {
-    /// Replaces these facts, except those of the health checks.
-    pub(crate) fn set(&self, facts: Facts) {
-        self.replace(facts, false);
+    /// Holds back the first report of a session, for at most [`INCOMPLETE_WAIT`].
+    pub(crate) fn set_incomplete(&self, is_incomplete: bool) {
+        self.is_incomplete.send_replace(is_incomplete);
     }
 
-    /// Replaces one of the facts that [`Extra::set`] has set.
-    pub(crate) fn amend(&self, (name, value): (String, String)) {
-        let mut facts = self.facts.borrow().clone();
-        facts.retain(|name, _| check_of(name).is_none());
-        facts.insert(name, value);
-        self.set(facts);
-    }
-
-    /// Replaces the facts of the health checks.
-    pub(crate) fn set_checks(&self, facts: Facts) {
-        self.replace(facts, true);
-    }
-
-    fn replace(&self, mut facts: Facts, are_checks: bool) {
+    /// Replaces the facts of one group.
+    pub(crate) fn set(&self, group: Group, mut facts: Facts) {
         self.facts.send_if_modified(|old| {
             facts.extend(
                 old.clone()
                     .into_iter()
-                    .filter(|(name, _)| check_of(name).is_some() != are_checks),
+                    .filter(|(name, _)| Group::of(name) != group),
             );
             let is_new = *old != facts;
             // Without a session, the next one begins with a report.
@@ -98,6 +111,14 @@ impl Extra {
             *old = facts;
             is_new
         });
+    }
+
+    async fn completed(&self) {
+        let mut is_incomplete = self.is_incomplete.subscribe();
+        let _ = timeout(INCOMPLETE_WAIT, async {
+            drop(is_incomplete.wait_for(|it| !it).await)
+        })
+        .await;
     }
 
     /// Waits until the cluster has the last change, for at most [`EXTRA_WAIT`].
@@ -180,7 +201,9 @@ impl Reporter {
             }
         };
         let mut stored = stored.to_vec();
+        let extra = Arc::clone(&self.extra);
         self.task.spawn(async move {
+            extra.completed().await;
             loop {
                 // After a change, a digest that matches nothing has the facts sent.
                 tokio::select! {

@@ -263,6 +263,7 @@ impl Jobs {
             deadline_at_ms: assignment.deadline_at_ms,
             files: assignment.files.map(Box::new),
             configuration: assignment.configuration.to_vec(),
+            takes_service_output: assignment.takes_service_output,
         };
         let running = State::Running(Running {
             stop,

@@ -2,13 +2,14 @@
 //!
 //! Invariant: the agent never reports a job as ended while the runner still runs it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use palyra_bundle::{Delivery, Installed, Verified, platform};
+use palyra_bundle::{Delivery, Installed, code, platform};
 use palyra_capability::{Capability, MAX_GRACE, Outcome, Stop, StoredResult, reboot, stopped};
-use palyra_runner::{Activate, Request, Run, SOCKET, Settings, copies, job_file};
+use palyra_runner::{Activate, Request, Run, SOCKET, Settings, copies, has_units, job_file};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -24,6 +25,8 @@ type Stream = tokio::net::TcpStream;
 
 /// How often an agent looks for the end of a job that an earlier agent started.
 const POLL: Duration = Duration::from_millis(200);
+/// How long an undo waits for the failed version's output.
+const OUTPUT_WAIT: Duration = Duration::from_secs(10);
 const NO_ANSWER: &str =
     "the root runner did not respond; on the machine, see: journalctl -u 'palyra-runner*'";
 
@@ -175,70 +178,105 @@ async fn follow(
     }
 }
 
-/// Gives the runner its own copy of a bundle whose files are in `dir`, if it needs one. Blocks.
-pub(crate) fn install(bundle: &Verified, dir: &Path, delivery: Delivery) -> palyra_bundle::Result<()> {
-    if !bundle.needs_runner() {
+/// Gives the runner its own copy of a version, if it needs one, with the `values` of its secrets. Blocks.
+pub(crate) fn install(copy: &Installed, values: BTreeMap<String, String>) -> palyra_bundle::Result<()> {
+    let head = copy.head()?;
+    if !head.manifest().needs_runner() {
         return Ok(());
     }
-    let (head, archive) = (bundle.head().encode(), bundle.archive_for(&platform())?);
-    let request = match delivery.config.is_empty() {
-        true => Request::Install(head.len() as u64),
-        false => Request::Deploy(head.len() as u64, delivery),
+    let archive = head.manifest().archive_for(&platform())?;
+    let head_bytes = head.encode();
+    let request = if copy.config.is_empty() {
+        Request::Install(head_bytes.len() as u64)
+    } else {
+        let delivery = Delivery {
+            config: copy.config.clone(),
+            values,
+            ..Delivery::default()
+        };
+        Request::Deploy(head_bytes.len() as u64, delivery)
     };
-    Handle::current().block_on(exchange(&request, async |stream| {
-        stream.write_all(&head).await?;
-        for file in &archive.files {
-            tokio::io::copy(&mut tokio::fs::File::open(dir.join(&file.path)).await?, stream).await?;
-        }
-        Ok(())
-    }))
+    Handle::current().block_on(async {
+        let mut stream = send(&request).await.map_err(failure)?;
+        let sent = async {
+            stream.write_all(&head_bytes).await?;
+            for file in &archive.files {
+                tokio::io::copy(
+                    &mut tokio::fs::File::open(copy.dir.join(&file.path)).await?,
+                    &mut stream,
+                )
+                .await?;
+            }
+            io::Result::Ok(())
+        };
+        // The runner stops reading if it refuses the bundle or has its files, and it notices files that are missing.
+        let _ = sent.await;
+        let _ = stream.shutdown().await;
+        response(stream).await.map(drop)
+    })
 }
 
-/// Tells the runner which version of a bundle the agent in `data` runs, if the runner has one with a trial.
+/// Tells the runner which version of a bundle the agent in `data` runs, if the runner has a trial or units for it.
 pub(crate) async fn activate(data: &Path, request: Activate) -> palyra_bundle::Result<()> {
-    let has_trial = |it: &Installed| it.head().is_ok_and(|head| head.manifest().trial.is_some());
-    if Settings::of(data).is_none() || !copies(&request.name).iter().any(has_trial) {
-        return Ok(());
+    // A copy whose manifest is damaged may have a trial too.
+    let mut heads = copies(&request.name).into_iter().map(|copy| copy.head().ok());
+    let has_trial = heads.any(|head| head.is_none_or(|head| head.manifest().trial.is_some()));
+    if Settings::of(data).is_some() && (has_trial || has_units(&request.name)) {
+        ask(&Request::Activate(request)).await?;
     }
-    response(send(&Request::Activate(request)).await).await
+    Ok(())
 }
 
 /// Makes the runner delete the values of secrets.
-pub(crate) async fn forget(name: &str, sources: &[String]) -> palyra_bundle::Result<()> {
-    response(send(&Request::Forget(name.to_owned(), sources.to_vec())).await).await
+pub(crate) async fn forget(name: &str, sources: BTreeSet<String>) -> palyra_bundle::Result<()> {
+    ask(&Request::Forget(name.to_owned(), Vec::from_iter(sources)))
+        .await
+        .map(drop)
 }
 
-/// Removes the runner's copies of a bundle, if it has any. Blocks.
-pub(crate) fn remove(name: &str) -> palyra_bundle::Result<()> {
-    if copies(name).is_empty() || Settings::read().is_err() {
+/// Removes what the runner has of a bundle. Its services may postpone their stop for `wait`.
+pub(crate) async fn remove(data: &Path, name: &str, wait: Duration) -> palyra_bundle::Result<()> {
+    if Settings::of(data).is_none() || !palyra_runner::knows(name) {
         return Ok(());
     }
-    Handle::current().block_on(exchange(&Request::Remove(name.to_owned()), async |_| Ok(())))
+    // The removal itself does not wait, and repeats whatever fails here.
+    drop(activate(data, Activate::none(name, wait)).await);
+    ask(&Request::Remove(name.to_owned())).await.map(drop)
 }
 
-async fn exchange(
-    request: &Request,
-    body: impl AsyncFnOnce(&mut Stream) -> io::Result<()>,
-) -> palyra_bundle::Result<()> {
-    let mut sent = send(request).await;
-    if let Ok(stream) = &mut sent {
-        // The runner stops reading if it refuses the bundle or has its files, and it notices files that are missing.
-        let _ = (body(stream).await, stream.shutdown().await);
+/// The last output of these services of a bundle, as far as it may leave the machine.
+pub(crate) async fn output(name: &str, services: Vec<String>) -> palyra_bundle::Result<String> {
+    if services.is_empty() {
+        return Ok(String::new());
     }
-    response(sent).await
+    let asked = timeout(OUTPUT_WAIT, ask(&Request::Output(name.to_owned(), services))).await;
+    let payload = asked.map_err(|_| failure(NO_ANSWER.to_owned()))??;
+    serde_json::from_str(&payload).map_err(|error| failure(error.to_string()))
 }
 
-/// Reads the response to a request about a bundle.
-async fn response(sent: Result<Stream, String>) -> palyra_bundle::Result<()> {
-    let done = async {
-        let result = receive(sent?, |_| ()).await.ok_or(NO_ANSWER)?;
-        (result.outcome == "succeeded")
-            .then_some(())
-            .ok_or(result.error_message)
-    };
-    done.await.map_err(|message| palyra_bundle::Error {
+/// Sends a request about a bundle, and returns the payload of the response.
+async fn ask(request: &Request) -> palyra_bundle::Result<String> {
+    response(send(request).await.map_err(failure)?).await
+}
+
+async fn response(stream: Stream) -> palyra_bundle::Result<String> {
+    let result = receive(stream, |_| ())
+        .await
+        .ok_or_else(|| failure(NO_ANSWER.to_owned()))?;
+    if result.outcome == "succeeded" {
+        return Ok(result.payload);
+    }
+    let mut error = failure(result.error_message);
+    if result.error_code == palyra_runner::NOT_STARTED {
+        error.code = code::NOT_STARTED;
+    }
+    Err(error)
+}
+
+fn failure(message: String) -> palyra_bundle::Error {
+    palyra_bundle::Error {
         code: "N1321",
         message,
         next: "palyra explain N1321".to_owned(),
-    })
+    }
 }

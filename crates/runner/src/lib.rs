@@ -10,18 +10,26 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 #[cfg(target_os = "linux")]
+mod data;
+#[cfg(target_os = "linux")]
 mod import;
+#[cfg(target_os = "linux")]
+mod logs;
 #[cfg(target_os = "linux")]
 mod secrets;
 #[cfg(target_os = "linux")]
 pub mod serve;
 pub mod services;
 #[cfg(target_os = "linux")]
+mod steps;
+#[cfg(target_os = "linux")]
+mod system;
+#[cfg(target_os = "linux")]
 mod units;
 
 use std::path::{Path, PathBuf};
 
-use palyra_bundle::{Delivery, Installed, Store};
+use palyra_bundle::{Delivery, Installed, Manifest, Store};
 use palyra_capability::sys::protected::{check_not_owned_by, check_owner};
 use palyra_capability::{Capability, Program, RunAs};
 use serde::{Deserialize, Serialize};
@@ -39,6 +47,8 @@ pub const UNITS: &str = "/etc/systemd/system";
 pub const SETTINGS: &str = "/etc/palyra/runner.toml";
 /// The agent and the runner both read the `.toml` files in this directory.
 pub const DEFINITIONS: &str = "/etc/palyra/capabilities.d";
+/// The error code of an activation that has settled any trial, and then could not start the services.
+pub const NOT_STARTED: &str = "not_started";
 /// The error on a machine without systemd.
 pub const NO_SYSTEMD: &str = "the root runner needs systemd, which this machine does not run";
 /// The next step after [`NO_SYSTEMD`].
@@ -170,6 +180,8 @@ pub enum Request {
     Deploy(u64, Delivery),
     /// Deletes the values of these secrets of this bundle.
     Forget(String, Vec<String>),
+    /// Returns the last output of these services of this bundle, as far as it may leave the machine.
+    Output(String, Vec<String>),
 }
 
 /// Says which version of a bundle the agent runs. The runner ends its trial of any other, and starts the services.
@@ -280,18 +292,53 @@ pub fn obstacle(capability: &Capability, program: &Program) -> Option<String> {
         .map_or_else(|| program.obstacle(), |user| predict(user, program).err())
 }
 
-/// The runner's copy of the agent's `own`, if it needs one. The inner value is `None` if that is missing.
-pub fn counterpart(data: &Path, own: &Installed) -> Option<Option<Installed>> {
-    let is_needed = Settings::of(data).is_some() && own.head().is_ok_and(|it| it.manifest().needs_runner());
-    is_needed.then(|| copies(&own.name).into_iter().find(|it| it.digest == own.digest))
+/// The runner's copy of the agent's `own`, which has this manifest. Blocks.
+///
+/// Errors: the copy is missing, or its modes or units are not as the runner wrote them.
+pub fn counterpart(own: &Installed, manifest: &Manifest) -> Result<Installed, String> {
+    store().state(&own.name).map_err(|error| error.message)?;
+    let found = copies(&own.name)
+        .into_iter()
+        .find(|copy| copy.digest == own.digest && copy.config == own.config);
+    let copy = found.ok_or_else(|| format!("{STORE} lacks {} with its settings", manifest.id()))?;
+    #[cfg(target_os = "linux")]
+    if let Some((path, bits)) = system::wrong_modes(&copy, manifest).first() {
+        return Err(format!("{} no longer has the mode {bits:o}", path.display()));
+    } else if let Some(difference) = units::difference(&copy, manifest) {
+        return Err(difference);
+    }
+    Ok(copy)
 }
 
-/// Whether the units of the runner's copy are as the runner wrote them. Blocks.
-pub fn has_units(copy: &Installed) -> bool {
+/// Whether the machine has a unit of this bundle. Blocks.
+pub fn has_units(_bundle: &str) -> bool {
     #[cfg(target_os = "linux")]
-    return units::are_intact(copy);
+    return !units::present(_bundle).is_empty();
     #[cfg(not(target_os = "linux"))]
-    copy.head().is_ok()
+    false
+}
+
+/// Whether the runner may have files, data or units of this bundle. Blocks.
+pub fn knows(bundle: &str) -> bool {
+    Path::new(STORE).join(bundle).exists() || has_units(bundle)
+}
+
+/// The units whose logs a signed bundle opens to `logs.read`. Blocks.
+pub fn units_with_shared_logs() -> Vec<String> {
+    let mut all = Vec::new();
+    for name in store().names() {
+        if let Ok(Some(copy)) = store().current(&name)
+            && let Ok(head) = copy.head()
+        {
+            let shared = head
+                .manifest()
+                .services
+                .iter()
+                .filter(|service| service.share_logs);
+            all.extend(shared.map(|service| services::unit(&services::label(&name, &service.name))));
+        }
+    }
+    all
 }
 
 #[cfg(test)]

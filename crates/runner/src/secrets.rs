@@ -1,45 +1,61 @@
-//! The values of services' secrets, in files that only root can read. systemd passes them on as credentials.
+//! The values of services' secrets and their filled templates, in files that only root can read. systemd passes them
+//! on as credentials.
 //!
 //! Invariant: a value is on the disk before the configuration that names it, and is deleted once none does.
 
-use std::collections::BTreeMap;
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use palyra_bundle::Config;
-use palyra_host::files::{self, Folder, Mode};
+use palyra_bundle::output::Mask;
+use palyra_bundle::{Config, Installed, Manifest, Service, Template, Variable, secret_of};
+use palyra_host::files::{self, Folder};
 
-use super::{SOCKET, STORE, store};
+use super::{SOCKET, STORE, store, units};
+use crate::services::{DIRECTORY, label};
 
 fn directory(bundle: &str) -> PathBuf {
     Path::new(STORE).join(".secrets").join(bundle)
 }
 
-/// The file with the value of a source.
-pub(super) fn file(bundle: &str, source: &str) -> PathBuf {
-    directory(bundle).join(source)
+/// The names of the bundle's files. A value has that of its source, and a filled template has any other.
+fn names(bundle: &str) -> impl Iterator<Item = String> {
+    let entries = fs::read_dir(directory(bundle)).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok())
+}
+
+fn filled_file(copy: &Installed, service: &Service, template: &Template) -> PathBuf {
+    let origin = format!(
+        "{} {} {} {}",
+        copy.dir.display(),
+        copy.config.digest(),
+        service.name,
+        template.file
+    );
+    directory(&copy.name).join(format!("filled-{}", palyra_bundle::digest(origin.as_bytes())))
+}
+
+/// The name and the file of each credential of a service.
+pub(super) fn credentials<'a>(copy: &Installed, service: &'a Service) -> Vec<(&'a str, PathBuf)> {
+    let mut all = Vec::new();
+    for name in &service.secrets {
+        if let Some(source) = copy.config.secrets.get(name) {
+            all.push((name.as_str(), directory(&copy.name).join(source)));
+        }
+    }
+    for template in &service.templates {
+        all.push((template.name(), filled_file(copy, service, template)));
+    }
+    all
 }
 
 /// Stores the values of a checked configuration. Without a value, the machine must have it already.
 pub(super) fn save(bundle: &str, config: &Config, values: &BTreeMap<String, String>) -> Result<(), String> {
     for (credential, source) in &config.secrets {
-        let path = file(bundle, source);
-        let write = |value: &String| {
-            for dir in [directory(""), directory(bundle)] {
-                files::make_dir(&dir, 0o700, Folder::Data)?;
-                // The agent's group may look at the times of the files, to notice an edit.
-                chown(&dir, None, Some(fs::metadata(SOCKET)?.gid()))?;
-                fs::set_permissions(&dir, fs::Permissions::from_mode(0o710))?;
-                files::sync_parent(&dir)?;
-            }
-            match fs::read(&path).is_ok_and(|it| it == value.as_bytes()) {
-                true => files::sync_parent(&path),
-                false => files::replace(&path, value.as_bytes(), Mode::Secret, Folder::Data),
-            }
-        };
+        let path = directory(bundle).join(source);
         match values.get(source) {
-            Some(value) => write(value).map_err(|error| format!("{}: {error}", path.display()))?,
+            Some(value) => write(&path, value).map_err(|error| format!("{}: {error}", path.display()))?,
             None if path.exists() => {}
             None => {
                 return Err(format!(
@@ -51,15 +67,94 @@ pub(super) fn save(bundle: &str, config: &Config, values: &BTreeMap<String, Stri
     Ok(())
 }
 
-/// Deletes the values that neither the bundle's configuration nor a unit needs.
-pub(super) fn collect(bundle: &str, is_used: &dyn Fn(&Path) -> bool) {
-    let Ok(report) = store().report(bundle) else {
-        return;
-    };
-    for entry in fs::read_dir(directory(bundle)).into_iter().flatten().flatten() {
-        let is_named = report.secrets.iter().any(|it| entry.file_name() == it.as_str());
-        if !is_named && !is_used(&entry.path()) {
-            let _ = fs::remove_file(entry.path()).and_then(|()| files::sync_parent(&entry.path()));
+fn write(path: &Path, text: &str) -> io::Result<()> {
+    for dir in [&directory(""), files::folder_of(path)] {
+        files::make_dir(dir, 0o700, Folder::Data)?;
+        // The agent's group may look at the times of the files, to notice an edit.
+        chown(dir, None, Some(fs::metadata(SOCKET)?.gid()))?;
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o710))?;
+        files::sync_parent(dir)?;
+    }
+    if fs::read(path).is_ok_and(|present| present == text.as_bytes()) {
+        return files::sync_parent(path);
+    }
+    store()
+        .reserve()
+        .replace(path, text.as_bytes(), 0o600, Folder::Data)
+}
+
+/// Fills a template with the copy's settings and the service's own secrets.
+pub(super) fn fill(
+    copy: &Installed,
+    manifest: &Manifest,
+    service: &Service,
+    template: &Template,
+) -> Result<String, String> {
+    let path = copy.dir.join(template.path());
+    let text = palyra_host::text::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let label = label(&copy.name, &service.name);
+    template.render(&text, &|variable| match variable {
+        Variable::Setting(name) => copy.config.setting(manifest, name),
+        Variable::Secret(name) if service.secrets.iter().all(|own| own != name) => None,
+        Variable::Secret(name) => {
+            fs::read_to_string(directory(&copy.name).join(copy.config.secrets.get(name)?)).ok()
+        }
+        Variable::StateDirectory => Some(format!("/var/lib/{DIRECTORY}/{label}")),
+        Variable::RuntimeDirectory => Some(format!("/run/{DIRECTORY}/{label}")),
+        Variable::BundleDirectory => Some(copy.dir.display().to_string()),
+    })
+}
+
+/// Writes the service's filled templates. One whose secret was withdrawn gets no file, so the service cannot start: an
+/// empty value could turn its password off.
+pub(super) fn write_templates(
+    copy: &Installed,
+    manifest: &Manifest,
+    service: &Service,
+) -> Result<(), String> {
+    for template in &service.templates {
+        let path = filled_file(copy, service, template);
+        match fill(copy, manifest, service, template) {
+            Ok(text) => write(&path, &text).map_err(|error| format!("{}: {error}", path.display()))?,
+            Err(cause) => tracing::warn!("the service {} cannot start: {cause}", service.name),
         }
     }
+    Ok(())
+}
+
+/// Masks every value that the machine has for the bundle.
+pub(super) fn mask(bundle: &str) -> Result<Mask, String> {
+    let sources = names(bundle).filter(|name| secret_of(name).is_some());
+    let values: io::Result<Vec<String>> = sources
+        .map(|source| fs::read_to_string(directory(bundle).join(source)))
+        .collect();
+    values
+        .map(Mask::of)
+        .map_err(|error| format!("cannot mask the secrets of {bundle}: {error}"))
+}
+
+/// Deletes the values with these sources, and all filled templates.
+pub(super) fn delete(bundle: &str, sources: &BTreeSet<String>) -> Result<(), String> {
+    for name in names(bundle).filter(|name| sources.contains(name) || secret_of(name).is_none()) {
+        let path = directory(bundle).join(name);
+        remove(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// Deletes the files that neither the bundle's configuration nor a unit needs.
+pub(super) fn collect(bundle: &str) {
+    let Ok(state) = store().state(bundle) else { return };
+    let named = state.secrets();
+    for name in names(bundle).filter(|name| !named.contains(name)) {
+        let path = directory(bundle).join(name);
+        if !units::uses(bundle, &path) {
+            let _ = remove(&path);
+        }
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)?;
+    files::sync_parent(path)
 }

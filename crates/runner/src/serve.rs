@@ -19,12 +19,17 @@ use palyra_capability::sys::Signals;
 use palyra_capability::sys::protected::{account, check_owner};
 use palyra_capability::{
     self as capability, Action, Capability, MAX_OUTPUT, Outcome, Stop, deadline_in, exec, give_settings,
+    standard,
 };
 use palyra_host::error::{Error, Result};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{DEFINITIONS, JOBS, Request, Run, SOCKET, Settings, copies, copy_of, import, job_file};
+use super::steps::{self, Refusal};
+use super::{
+    DEFINITIONS, JOBS, NOT_STARTED, Request, Run, SOCKET, Settings, copies, copy_of, import, job_file, logs,
+    units_with_shared_logs,
+};
 
 /// The version of the runner. It is set for jobs, and for an upgraded runner, which must not choose a version again.
 const VERSION: &str = "PALYRA_RUNNER_VERSION";
@@ -52,9 +57,13 @@ pub async fn run() -> Result<()> {
             .read_line(&mut line);
         launch(line.trim().parse().ok());
     }
-    let outcome = respond(&stream).await.unwrap_or_else(|why| {
+    let outcome = respond(&stream).await.unwrap_or_else(|refusal| {
+        let (code, why) = match refusal {
+            Refusal::NotStarted(why) => (NOT_STARTED, why),
+            Refusal::Other(why) => ("runner_refused", why),
+        };
         tracing::warn!("refused a request: {}", why.escape_debug());
-        Outcome::rejected("runner_refused", why)
+        Outcome::rejected(code, why)
     });
     let result = serde_json::to_string(&outcome.into_result("")).unwrap_or_default();
     // If the agent has stopped, the next one reads the job's file.
@@ -85,7 +94,7 @@ pub(super) fn command(program: &Path, version: &str) -> std::process::Command {
     command
 }
 
-async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, String> {
+async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, Refusal> {
     let (settings, mut from, mut line) = (Settings::read()?, BufReader::new(stream), Vec::new());
     let _ = from
         .by_ref()
@@ -110,18 +119,24 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, String> {
         }
         Request::Cancel(id) => {
             fs::write(
-                job_file(&id).ok_or("the id is invalid")?.with_extension("cancel"),
+                job_file(&id)
+                    .ok_or("the id is invalid".to_owned())?
+                    .with_extension("cancel"),
                 "",
             )
             .map_err(unwritable)?;
         }
         Request::Install(size) => import::install(&settings, size, &Delivery::default(), &mut from)?,
         Request::Deploy(size, delivery) => import::install(&settings, size, &delivery, &mut from)?,
-        Request::Forget(name, sources) => import::forget(&settings, &name, &sources)?,
-        Request::Remove(name) => import::remove(&settings, &name)?,
+        Request::Forget(name, sources) => steps::forget(&settings, &name, sources)?,
+        Request::Output(name, services) => {
+            let output = serde_json::Value::from(logs::last_output(&settings, &name, &services)?);
+            return Ok(Outcome::Succeeded(output.to_string().into_bytes()));
+        }
+        Request::Remove(name) => steps::remove(&settings, &name)?,
         Request::Activate(request) => {
             // It may wait for a lock, which needs the runtime's timers.
-            let done = tokio::task::spawn_blocking(move || import::activate(&settings, &request)).await;
+            let done = tokio::task::spawn_blocking(move || steps::activate(&settings, &request)).await;
             done.map_err(|error| error.to_string())??;
         }
     }
@@ -158,7 +173,11 @@ fn find(settings: &Settings, request: &Run) -> std::result::Result<(Capability, 
             .map_err(|why| ignored = format!("; {why}"))
             .is_ok()
     });
-    let (name, (all, faults)) = (&request.capability, capability::load_usable(&files));
+    let name = &request.capability;
+    let (mut all, faults) = capability::load_usable(&files);
+    if name == standard::LOGS_READ {
+        standard::open_logs(&mut all, &units_with_shared_logs());
+    }
     match (
         all.into_iter().find(|it| it.name == *name),
         faults.into_iter().find(|it| it.name == *name),
@@ -235,10 +254,14 @@ async fn execute(
     };
     let result = exec::run(run, &mut stopped, drop).await.into_result(&request.job);
     let _ = stream.set_nonblocking(false);
-    Ok(result.map_or(Outcome::Detached, |mut result| {
-        result.log_tail = output.lock().unwrap_or_else(PoisonError::into_inner).tail();
-        Outcome::Stored(Box::new(result))
-    }))
+    let Some(mut result) = result else {
+        return Ok(Outcome::Detached);
+    };
+    result.log_tail = output.lock().unwrap_or_else(PoisonError::into_inner).tail();
+    if let Some(unit) = standard::log_unit(&program) {
+        logs::mask_result(unit, &mut result.payload)?;
+    }
+    Ok(Outcome::Stored(Box::new(result)))
 }
 
 /// Stops the job when it is cancelled, or when systemd stops its unit.

@@ -3,12 +3,19 @@
 //! systemd creates a service's runtime directory as it starts, and deletes it as it stops. That directory therefore
 //! identifies one run of the service, and it is also the lock with which the application postpones a restart.
 
+mod state;
+
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use palyra_capability::MAX_TIMEOUT;
 use tokio::time::{Instant, sleep};
+
+#[cfg(target_os = "linux")]
+pub(crate) use self::state::has_selinux;
+pub use self::state::state;
 
 /// The directory, below `/run` and `/var/lib`, that has a directory for each service.
 pub const DIRECTORY: &str = "palyra-apps";
@@ -24,6 +31,12 @@ pub fn unit(label: &str) -> String {
     format!("palyra-app-{label}.service")
 }
 
+/// The bundle that a unit belongs to. The unit's name may lack `.service`.
+pub fn bundle_of(unit: &str) -> Option<&str> {
+    let (bundle, _) = unit.strip_prefix("palyra-app-")?.split_once('.')?;
+    Some(bundle)
+}
+
 fn runtime() -> PathBuf {
     Path::new("/run").join(DIRECTORY)
 }
@@ -35,6 +48,20 @@ pub fn instance(label: &str) -> Option<u64> {
     return Some(std::os::unix::fs::MetadataExt::ino(&found));
     #[cfg(not(unix))]
     Some(found.len())
+}
+
+/// The [`instance`] of each running service of a bundle.
+pub fn instances(bundle: &str) -> BTreeSet<u64> {
+    running(&label(bundle, ""))
+        .filter_map(|label| instance(&label))
+        .collect()
+}
+
+/// The labels with this prefix whose services run.
+fn running(prefix: &str) -> impl Iterator<Item = String> {
+    let entries = fs::read_dir(runtime()).into_iter().flatten().flatten();
+    let labels = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    labels.filter(move |label| label.starts_with(prefix))
 }
 
 /// The time for which applications may postpone one disruption.
@@ -60,12 +87,14 @@ impl Postponement {
 
     /// Takes the locks of all the services, or returns the label of one that is busy.
     fn try_lock(&self) -> Result<Vec<File>, String> {
-        let entries = fs::read_dir(runtime()).into_iter().flatten().flatten();
-        let labels = entries.filter_map(|it| it.file_name().into_string().ok());
-        let open = |label: String| Some((File::open(runtime().join(&label)).ok()?, label));
-        let dirs = labels.filter(|it| it.starts_with(&self.prefix)).filter_map(open);
-        dirs.map(|(dir, label)| dir.try_lock().map(|()| dir).map_err(|_| label))
-            .collect()
+        let mut locks = Vec::new();
+        for label in running(&self.prefix) {
+            if let Ok(dir) = File::open(runtime().join(&label)) {
+                dir.try_lock().map_err(|_| label)?;
+                locks.push(dir);
+            }
+        }
+        Ok(locks)
     }
 
     /// Waits until no application holds its lock, or the time is over, and tells `report` for which one it waits. The

@@ -4,7 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use palyra_bundle::{ANY, Bundle, Config, Failure, Result, Scratch, Source, Store, Trust, Verified, sign};
+use palyra_bundle::{
+    ANY, Bundle, Config, Failure, Files, Result, Scratch, Source, State, Store, Trust, Verified, sign,
+};
 
 const NAME: &str = "hello";
 
@@ -82,26 +84,39 @@ impl Machine {
     /// Makes a change, and deletes the versions that are no longer needed.
     pub(crate) fn apply(&self, dir: &Path, step: Step) -> Result<()> {
         let store = Store::at(dir);
-        let install = |store: &Store, version: usize| {
+        let install = |version: usize, config: Option<Config>| {
             let (verified, bundle) = &self.bundles[version - 1];
-            store.install(verified, ANY, &mut bundle.archive(ANY)?, &mut |_, _| Ok(()))
+            store
+                .install(verified, ANY, Files::Archive(&mut bundle.archive(ANY)?), config)
+                .map(drop)
         };
         match step {
-            Step::Install(version) => install(&store, version)?,
+            Step::Install(version) => install(version, None)?,
             Step::Configure(greeting) => {
                 let config = Config {
                     settings: [("greeting".to_owned(), greeting.to_owned())].into(),
                     ..Config::default()
                 };
-                install(&store.with_config(Some(config)), 4)?
+                install(4, Some(config))?;
             }
             Step::Decide(has_passed) => {
-                store.begin_trial(NAME, Some("job"))?;
-                store.end_trial(NAME, (!has_passed).then(Failure::cancelled))?
+                store.update(NAME, |state| state.begin_trial(Some("job")))?;
+                store.update(NAME, |state| {
+                    state.end_trial((!has_passed).then(Failure::cancelled))
+                })?;
             }
-            Step::Rollback => store.rollback(NAME, &self.trust, ANY, &mut |_, _| Ok(()))?,
-            Step::Remove => store.remove(NAME)?,
-        };
+            Step::Rollback => {
+                let mut state = store.state(NAME)?;
+                if let Some(mut kept) = state.rollback_target(NAME)?.cloned() {
+                    let verified = store.installed(NAME, &kept).check(&self.trust, ANY)?;
+                    kept.config = store.config_for(&verified, None)?;
+                    store.seal(&verified, &kept)?;
+                    state.accept(kept);
+                }
+                store.save(NAME, &state)?;
+            }
+            Step::Remove => store.update(NAME, State::remove)?,
+        }
         store.collect(NAME, &|_| false);
         Ok(())
     }
@@ -122,7 +137,7 @@ impl Machine {
                 current: current.map(|installed| installed.version.to_string()),
                 kept: kept.map(|installed| installed.version.to_string()),
                 highest: store.highest(NAME)?.map(|version| version.to_string()),
-                is_on_trial: store.trial(NAME)?.is_some(),
+                is_on_trial: store.state(NAME)?.tried().is_some(),
             })
         };
         let versions = read().map_err(|error| error.message)?;

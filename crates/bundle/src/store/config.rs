@@ -3,11 +3,8 @@
 
 use std::path::PathBuf;
 
-use super::{Change, Installed, State, Store, Unpacked, write};
-use crate::{Config, Error, Manifest, Report, Result, code};
-
-/// The configuration does not fit the manifest.
-pub const UNFIT: &str = "N1276";
+use super::{Installed, Store};
+use crate::{Config, Error, Manifest, Result, State, code};
 
 /// The start of the name of a settings file.
 pub(super) const SETTINGS: &str = "settings-";
@@ -38,24 +35,11 @@ impl Installed {
             next: format!("palyra bundle install {} -l SELECTOR", manifest.id()),
         })
     }
-
-    /// Writes the settings file, and returns whether that changed it.
-    pub(super) fn write_settings(&self, manifest: &Manifest) -> Result<bool> {
-        let text = self
-            .config
-            .render(manifest)
-            .map_err(|why| unfit(manifest, &why))?;
-        let is_needed = self.check_settings(manifest).is_err();
-        if is_needed {
-            write(&self.settings_file(), text.as_bytes())?;
-        }
-        Ok(is_needed)
-    }
 }
 
 fn unfit(manifest: &Manifest, why: &str) -> Error {
     Error {
-        code: UNFIT,
+        code: code::UNFIT,
         message: format!("{} cannot be configured: {why}", manifest.id()),
         next: format!(
             "palyra deployment set NAME --bundle {} --set KEY=VALUE",
@@ -64,73 +48,45 @@ fn unfit(manifest: &Manifest, why: &str) -> Error {
     }
 }
 
-impl State {
-    fn configured(&mut self) -> impl Iterator<Item = &mut Unpacked> {
-        self.current
-            .iter_mut()
-            .chain(self.trial.iter_mut().map(|it| &mut it.copy))
-    }
-}
-
 impl Store {
-    /// Returns a store whose installations have this configuration. With `None`, they carry over the present one.
-    #[must_use]
-    pub fn with_config(&self, config: Option<Config>) -> Store {
-        Store {
-            dir: self.dir.clone(),
-            config,
+    /// Checks the `given` configuration for this version. Without one, returns the part of the present configuration
+    /// that the version declares too.
+    ///
+    /// # Errors
+    /// [`code::UNFIT`], and those of [`Store::current`].
+    pub fn config_for(&self, new: &Manifest, given: Option<Config>) -> Result<Config> {
+        let config = match (given, self.state(&new.name)?.current()) {
+            (Some(given), _) => given,
+            (None, Some(current)) => current.config.clone().declared_by(new),
+            (None, None) => Config::default(),
+        };
+        config.render(new).map_err(|why| unfit(new, &why))?;
+        Ok(config)
+    }
+
+    /// Writes the settings file, and returns whether that changed it.
+    pub(super) fn write_settings(&self, copy: &Installed, manifest: &Manifest) -> Result<bool> {
+        let text = copy
+            .config
+            .render(manifest)
+            .map_err(|why| unfit(manifest, &why))?;
+        let is_needed = copy.check_settings(manifest).is_err();
+        if is_needed {
+            self.write(&copy.settings_file(), text.as_bytes())?;
         }
+        Ok(is_needed)
     }
 
-    /// The configuration that an installation of this version gets.
-    ///
-    /// # Errors
-    /// [`UNFIT`], and those of [`Store::current`].
-    pub fn config_for(&self, new: &Manifest) -> Result<Config> {
-        let present = self
-            .state(&new.name)?
-            .current
-            .map(|it| it.config)
-            .unwrap_or_default();
-        let config = self.config.clone().unwrap_or_else(|| present.declared_by(new));
-        config.render(new).map(|_| config).map_err(|why| unfit(new, &why))
-    }
-
-    /// Describes a bundle for the cluster.
-    ///
-    /// # Errors
-    /// Those of [`Store::current`].
-    pub fn report(&self, name: &str) -> Result<Report> {
-        let mut state = self.state(name)?;
-        let sources = state
-            .configured()
-            .flat_map(|it| it.config.secrets.values().cloned());
-        Ok(Report {
-            secrets: sources.collect(),
-            config: state.current.map(|it| it.config.digest()).unwrap_or_default(),
-            kept: state.kept.map(|it| it.release.version),
-            highest: state.highest.map(|it| it.version),
-            ..Report::default()
-        })
-    }
-
-    /// Removes the secrets with these sources from the bundle's configuration.
-    ///
-    /// # Errors
-    /// Those of [`Store::current`].
-    pub fn forget(&self, name: &str, sources: &[String]) -> Result<Change> {
-        let old = self.state(name)?;
-        let mut new = old.clone();
-        for copy in new.configured() {
-            copy.config.secrets.retain(|_, source| !sources.contains(source));
-            // Damaged files must not keep a secret on the machine.
-            let installed = self.installed(name, copy);
-            drop(
-                installed
-                    .head()
-                    .and_then(|head| installed.write_settings(head.manifest())),
-            );
+    /// The withdrawal of a secret changes the name of the settings file. Errors are ignored, because damaged files must
+    /// not keep a secret on the machine.
+    pub(super) fn add_missing_settings(&self, name: &str, state: &State) {
+        for copy in state.current().into_iter().chain(state.tried()) {
+            let copy = self.installed(name, copy);
+            if !copy.settings_file().exists()
+                && let Ok(head) = copy.head()
+            {
+                let _ = self.write_settings(&copy, head.manifest());
+            }
         }
-        self.switch(name, &old, &new)
     }
 }

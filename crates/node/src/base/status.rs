@@ -146,4 +146,8 @@ pub struct BundleStatus {
     pub services: Vec<String>,
     /// Why the agent does not offer it, with the next step. Empty if it does.
     pub problem: String,
+    /// `working`, `failing`, `stopped` or `unknown`. Empty if no running agent has a version to look at.
+    pub health: String,
+    /// Why it is not working, or the step that the agent keeps retrying.
+    pub cause: String,
 }

@@ -20,6 +20,8 @@ pub(crate) struct Task {
     pub(crate) files: Option<Box<palyra_proto::files::v1::JobFiles>>,
     /// The settings and secrets of a deployment's job, as JSON; otherwise empty.
     pub(crate) configuration: Vec<u8>,
+    /// Whether the cluster keeps a service's output from viewers, so that the result may have it.
+    pub(crate) takes_service_output: bool,
 }
 
 /// A notification from a running job to the agent's main loop.

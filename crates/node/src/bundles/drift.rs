@@ -1,76 +1,108 @@
-//! Notices that the files of a bundle, or the units of its services, differ from what was installed.
+//! [`Inspector`]: notices that the files of a bundle, or the units of its services, differ from what was installed.
 //!
 //! The agent only reports that. A deployment repairs it by installing the version again.
 
-use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::sync::Arc;
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
-use palyra_bundle::{CAPABILITIES_FILE, Installed, platform};
-use palyra_runner::{counterpart, has_units};
-use tokio::time::{Instant, sleep};
+use palyra_bundle::life::{Answer, Profile};
+use palyra_bundle::{CAPABILITIES_FILE, Installed, Manifest, platform};
+use palyra_runner::{Settings, counterpart};
 
-use super::{Context, names};
+use super::driver::millis;
 
-/// The shortest time between two looks at the sizes and times of the files.
-const INTERVAL: Duration = Duration::from_secs(10);
 /// The ratio of rest to work, so that a bundle with many files costs little.
 const REST: u32 = 1_000;
+/// The rest for each file at most, so that a moment of overload does not leave a small bundle unwatched.
+const REST_PER_FILE: Duration = Duration::from_millis(100);
 /// How often the contents are read although no size or time has changed.
 const THOROUGH: Duration = Duration::from_secs(24 * 3_600);
 
-/// Adds the sizes and times of a copy's files.
-fn stamp(copy: &Installed, hasher: &mut DefaultHasher) {
-    let Ok(head) = copy.head() else { return };
-    let archive = head.manifest().archive_for(&platform()).ok();
-    let listed = archive
-        .iter()
-        .flat_map(|it| it.paths())
-        .chain([CAPABILITIES_FILE]);
-    for path in listed.map(|it| copy.dir.join(it)).chain([copy.settings_file()]) {
-        let found = path.symlink_metadata().ok();
-        (path, found.as_ref().map(|it| (it.len(), it.modified().ok()))).hash(hasher);
-        // Unlike the time of the last modification, no program can set this one.
-        #[cfg(unix)]
-        found
-            .map(|it| std::os::unix::fs::MetadataExt::ctime(&it))
-            .hash(hasher);
+/// Remembers the last reading of the contents.
+#[derive(Default)]
+pub(super) struct Inspector(Option<Reading>);
+
+struct Reading {
+    /// The hash of the files' sizes and times.
+    stamp: u64,
+    at: Instant,
+    difference: Option<String>,
+}
+
+impl Inspector {
+    /// Compares the `own` copy of the agent in `data`, and the root runner's, with their manifest. Blocks.
+    pub(super) fn inspect(&mut self, data: &Path, own: &Installed) -> Answer {
+        let began = Instant::now();
+        let head = match own.head() {
+            Ok(head) => head,
+            Err(error) => {
+                return Answer::Inspected {
+                    profile: None,
+                    difference: Some(error.message),
+                    rest_ms: 0,
+                };
+            }
+        };
+        let manifest = head.manifest();
+        let mut copies = vec![own.clone()];
+        let mut difference = None;
+        if manifest.needs_runner() && Settings::of(data).is_some() {
+            match counterpart(own, manifest) {
+                Ok(copy) => copies.push(copy),
+                Err(cause) => difference = Some(cause),
+            }
+        }
+        let (stamp, files) = stamp(&copies, manifest);
+        let rest = (began.elapsed() * REST).min(REST_PER_FILE * files);
+        Answer::Inspected {
+            profile: Some(Profile::of(manifest, &own.digest)),
+            difference: difference.or_else(|| self.compare_contents(&copies, stamp)),
+            rest_ms: millis(rest),
+        }
+    }
+
+    fn compare_contents(&mut self, copies: &[Installed], stamp: u64) -> Option<String> {
+        self.0
+            .take_if(|last| last.stamp != stamp || last.at.elapsed() >= THOROUGH);
+        let reading = self.0.get_or_insert_with(|| {
+            let error = copies
+                .iter()
+                .find_map(|copy| copy.check_contents(&platform()).err());
+            Reading {
+                stamp,
+                at: Instant::now(),
+                difference: error.map(|error| error.message),
+            }
+        });
+        reading.difference.clone()
     }
 }
 
-/// Checks the contents of the bundles whose stamps are not `known`, and returns how long the stamps took. Blocks.
-fn look(context: &Context, known: &mut BTreeMap<String, u64>) -> Duration {
-    let (store, mut took) = (&context.bundles.store, Duration::ZERO);
-    for own in names(store).filter_map(|name| store.current(&name).ok()?) {
-        let (began, mut hasher) = (Instant::now(), DefaultHasher::new());
-        let other = counterpart(&context.data, &own);
-        let are_units_intact = other.as_ref().is_none_or(|it| it.as_ref().is_some_and(has_units));
-        let copies = || [&own].into_iter().chain(other.iter().flatten());
-        copies().for_each(|it| stamp(it, &mut hasher));
-        are_units_intact.hash(&mut hasher);
-        took += began.elapsed();
-        if known.insert(own.name.clone(), hasher.finish()) != Some(hasher.finish()) || !are_units_intact {
-            let is_intact = are_units_intact && copies().all(|it| it.check_contents(&platform()).is_ok());
-            context.bundles.set_altered(&own.name, !is_intact);
+/// Hashes the sizes and times of the copies' files, and counts them.
+fn stamp(copies: &[Installed], manifest: &Manifest) -> (u64, u32) {
+    let mut hasher = DefaultHasher::new();
+    let mut count = 0;
+    let archive = manifest.archive_for(&platform()).ok();
+    for copy in copies {
+        let listed = archive
+            .iter()
+            .flat_map(|archive| archive.paths())
+            .chain([CAPABILITIES_FILE]);
+        for path in listed
+            .map(|path| copy.dir.join(path))
+            .chain([copy.head_file(), copy.settings_file()])
+        {
+            count += 1;
+            path.hash(&mut hasher);
+            let Ok(found) = path.symlink_metadata() else {
+                continue;
+            };
+            (found.len(), found.modified().ok()).hash(&mut hasher);
+            // Unlike the time of the last modification, no program can set this one.
+            #[cfg(unix)]
+            std::os::unix::fs::MetadataExt::ctime(&found).hash(&mut hasher);
         }
     }
-    took
-}
-
-/// Checks the bundles whenever their files have changed, until the agent stops.
-pub(super) async fn watch(context: Arc<Context>) {
-    let (mut known, mut read_at, mut took) = (BTreeMap::new(), Instant::now(), Duration::ZERO);
-    let weak = Arc::downgrade(&context);
-    drop(context);
-    loop {
-        sleep((took * REST).clamp(INTERVAL, THOROUGH / 24)).await;
-        let Some(context) = weak.upgrade() else { return };
-        if read_at.elapsed() >= THOROUGH {
-            (known, read_at) = (BTreeMap::new(), Instant::now());
-        }
-        let _turn = Arc::clone(&context.bundles.turn).lock_owned().await;
-        let looked = tokio::task::spawn_blocking(move || (look(&context, &mut known), known));
-        (took, known) = looked.await.unwrap_or_default();
-    }
+    (hasher.finish(), count)
 }

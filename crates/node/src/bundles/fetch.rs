@@ -32,8 +32,6 @@ const RESERVE: u64 = 16 << 20;
 /// The space that a file may take beyond its size.
 const BLOCK: u64 = 4096;
 const MIB: u64 = 1 << 20;
-/// The code for a disk that is too full.
-const FULL: &str = "N1274";
 /// The share of a job's progress, in percent, that the download stands for.
 pub(crate) const DOWNLOADED: u64 = 90;
 
@@ -59,7 +57,7 @@ pub(crate) struct Fetched {
 }
 
 impl Fetched {
-    /// Opens the archive for [`Store::install`], which checks it.
+    /// Opens the archive for [`Store::stage`], which checks it.
     pub(crate) fn archive(&self) -> palyra_bundle::Result<Box<dyn Read>> {
         let Some(path) = &self.archive else {
             return Ok(Box::new(io::empty()));
@@ -80,7 +78,7 @@ impl Drop for Fetched {
 /// Converts an error for a job's result. `bundle_failed` says nothing about the bundle, so a retry may succeed.
 pub(crate) fn outcome(error: &Error) -> Outcome {
     match error.code {
-        code::IO | FULL => Outcome::failed("bundle_failed", explain(error)),
+        code::IO | code::FULL | code::UNFINISHED => Outcome::failed("bundle_failed", explain(error)),
         _ => Outcome::failed("bundle_refused", explain(error)),
     }
 }
@@ -89,9 +87,9 @@ pub(crate) fn outcome(error: &Error) -> Outcome {
 pub(crate) async fn blocking<T: Send + 'static>(
     step: impl FnOnce() -> palyra_bundle::Result<T> + Send + 'static,
 ) -> Result<T, Outcome> {
-    let joined = tokio::task::spawn_blocking(step).await;
-    let result = joined.map_err(|error| Outcome::failed("bundle_failed", error.to_string()))?;
-    result.map_err(|error| outcome(&error))
+    super::driver::blocking(step)
+        .await
+        .map_err(|error| outcome(&error))
 }
 
 /// Fetches and verifies the head, checks the version against `store`, and downloads this platform's archive if the
@@ -115,6 +113,12 @@ pub(crate) async fn fetch(
         .join(".downloads")
         .join(&job.task.capability)
         .join(&digest);
+    if let Some(verified) = find_stored(bundles, store, &name, &version, &digest).await? {
+        return Ok(Fetched {
+            verified,
+            archive: None,
+        });
+    }
     let (keys, own) = (bundles.keys(), dir.clone());
     let trust = blocking(move || keys.read().and_then(|trust| prepare(&own).map(|()| trust))).await?;
 
@@ -160,6 +164,35 @@ pub(crate) async fn fetch(
     Ok(Fetched { verified, archive })
 }
 
+/// The version, if the store has it intact and with this head. A rollback then downloads nothing, and needs no space.
+/// On a full disk, the stored signatures also stand in for those that the version has gained since.
+async fn find_stored(
+    bundles: &Bundles,
+    store: &Store,
+    name: &str,
+    version: &Version,
+    head_digest: &str,
+) -> Result<Option<Verified>, Outcome> {
+    let mut copies = [store.current(name), store.previous(name)]
+        .into_iter()
+        .flatten()
+        .flatten();
+    let Some(copy) = copies.find(|copy| copy.version == *version) else {
+        return Ok(None);
+    };
+    let keys = bundles.keys();
+    let head_digest = head_digest.to_owned();
+    blocking(move || {
+        let has_head =
+            fs::read(copy.head_file()).is_ok_and(|head| palyra_bundle::digest(&head) == head_digest);
+        if has_head || sys::disk(&copy.dir).is_some_and(|(_, free)| free < HEAD_MAX) {
+            return Ok(copy.check(&keys.read()?, &platform()).ok());
+        }
+        Ok(None)
+    })
+    .await
+}
+
 /// Creates a download's directory, and deletes those of other versions.
 fn prepare(dir: &Path) -> palyra_bundle::Result<()> {
     let others = dir.parent().and_then(|parent| fs::read_dir(parent).ok());
@@ -183,7 +216,7 @@ fn check_space(verified: &Verified, dir: &Path) -> palyra_bundle::Result<()> {
     let needed = archive.size.saturating_sub(present) + files + RESERVE;
     match sys::disk(dir) {
         Some((_, free)) if free < needed => Err(refusal(
-            FULL,
+            code::FULL,
             format!(
                 "{} needs {} MiB on the disk of the agent's data directory, which has {} MiB free",
                 verified.id(),

@@ -1,27 +1,25 @@
-//! The capabilities `bundle.install`, `bundle.rollback` and `bundle.remove`.
+//! The capabilities `bundle.install`, `bundle.rollback` and `bundle.remove`. Each job gives its [`Order`] to the
+//! bundle's life, and reports the [`Conclusion`].
 //!
-//! Invariants: one job at a time changes the store; a job that has begun its change runs to its end, or undoes it; the
-//! node offers the result, and tells the cluster, before the job's result is sent.
+//! Invariants: one job at a time changes the store; a job can be dropped until it has its turn, and from then on ends
+//! only with the life's conclusion; the cluster has the node's facts before it gets the result.
 
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use palyra_bundle::store::{Accept, Change};
-use palyra_bundle::{AGENT, Delivery, Store, Verified, platform};
-use palyra_capability::{Builtin, Capability, Outcome, long};
+use palyra_bundle::life::{Conclusion, Event, JobError, Order};
+use palyra_bundle::{AGENT, Condition, Delivery, KEYS, Store, Verified};
+use palyra_capability::{Builtin, Capability, Outcome, Stop, long};
 use palyra_runner::services::Postponement;
-use palyra_types::limits::BUNDLE_FACTS;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::fetch::{self, DOWNLOADED, Request, blocking, fetch, outcome};
-use super::{Context, Job, Keys, names, refusal, trial};
-use crate::runner_client;
+use super::driver::{self, Reply, Waiter, millis};
+use super::fetch::{self, DOWNLOADED, Fetched, Request, fetch, outcome};
+use super::{Job, Keys, refusal, services};
 
 const NAME_INPUT: &str = concat!(
     r#"{"type":"object","properties":{"name":{"type":"string","description":"The bundle's name"}},"#,
@@ -32,6 +30,14 @@ const NAME_INPUT: &str = concat!(
 #[serde(deny_unknown_fields)]
 struct Named {
     name: String,
+}
+
+/// An order, with what the life needs for it.
+struct Change {
+    order: Order,
+    postponement: Postponement,
+    fetched: Option<Fetched>,
+    delivery: Option<Delivery>,
 }
 
 /// The capabilities of a node with this list of trusted keys.
@@ -69,17 +75,18 @@ pub(crate) fn run(builtin: Builtin, job: Job) -> BoxFuture<'static, Result<Value
         }
         let Named { name } = job.input()?;
         check_name(&name)?;
-        let (own, keys) = (name.clone(), job.context.bundles.keys());
-        let (data, postponement) = (job.context.data.clone(), await_idle(&job, &name, false).await);
-        let stop = palyra_runner::Activate::none(&name, postponement.left());
-        let step = move |store: &Store, accept: Accept<'_>| match builtin {
-            Builtin::BundleRollback => store.rollback(&own, &keys.read()?, &platform(), accept),
-            _ => {
-                Handle::current().block_on(runner_client::activate(&data, stop))?;
-                runner_client::remove(&own).and_then(|()| store.remove(&own))
-            }
+        let order = if builtin == Builtin::BundleRollback {
+            Order::Rollback
+        } else {
+            Order::Remove
         };
-        change(&job, &name, &postponement, None, Box::new(step)).await
+        if order == Order::Remove && name == KEYS && !palyra_runner::copies(KEYS).is_empty() {
+            let message = format!("{KEYS} cannot be removed; install a newer version");
+            return Err(outcome(&refusal("N1321", message, "palyra explain N1321")));
+        }
+        let change = Change::new(&job, &name, order);
+        change.await_idle(&job).await;
+        change.make(&job, &name).await
     }
     .boxed()
 }
@@ -101,209 +108,203 @@ async fn install(job: &Job) -> Result<Value, Outcome> {
     let request: Request = job.input()?;
     let name = request.name.clone();
     check_name(&name)?;
-    let given = Some(&job.task.configuration).filter(|it| !it.is_empty());
-    // The parser's message could quote a secret.
-    let delivery = given.map(|it| serde_json::from_slice::<Delivery>(it)).transpose();
-    let delivery = delivery.map_err(|_| Outcome::rejected("bad_input", "the configuration is malformed"))?;
-    if let Some(it) = delivery.as_ref().filter(|it| !it.problem.is_empty()) {
-        return Err(Outcome::rejected("unconfigured", it.problem.clone()));
+    let delivery = delivery_of(job)?;
+    let first = Change::new(job, &name, Order::Install).send(job, &name);
+    if let Reply::Finished(conclusion) = first.await.map_err(|_| agent_stopped())? {
+        return result_of(job, &name, *conclusion, false).await;
     }
-    // An earlier agent may have begun this job, whose trial this agent finishes first.
-    drop(job.context.bundles.turn.lock().await);
-    if let Some(output) = result_of_trial(job, &name)? {
-        job.context.facts.sent().await;
-        return Ok(output);
-    }
-    let fetched = fetch(job, &job.context.bundles, &job.context.bundles.store, request).await?;
-    let current = job.context.bundles.store.current(&name).ok().flatten();
-    let is_current = current.is_some_and(|it| {
-        it.version == fetched.verified.version && delivery.iter().all(|new| new.config == it.config)
-    });
-    let postponement = await_idle(job, &name, is_current).await;
+    let bundles = &job.context.bundles;
+    let fetched = fetch(job, bundles, &bundles.store, request).await?;
+    let is_current = bundles
+        .store
+        .current(&name)
+        .ok()
+        .flatten()
+        .is_some_and(|current| {
+            current.version == fetched.verified.version
+                && delivery.iter().all(|new| new.config == current.config)
+        });
+    let mut change = Change::new(
+        job,
+        &name,
+        Order::InstallFetched {
+            is_deployed: delivery.is_some(),
+        },
+    );
     if !is_current {
+        change.await_idle(job).await;
         check_time(job, &fetched.verified)?;
     }
     job.progress(DOWNLOADED, &format!("unpacking {}", fetched.verified.id()));
-    let step = move |store: &Store, accept: Accept<'_>| {
-        let new = &fetched.verified;
-        let is_other = |name: &String| *name != new.name && matches!(store.current(name), Ok(Some(_)));
-        // One fact is for the agent's own bundle.
-        if names(store).filter(is_other).count() + 1 >= BUNDLE_FACTS {
-            let message = format!("a machine can have at most {} bundles", BUNDLE_FACTS - 1);
-            return Err(refusal(
-                "N1272",
-                message,
-                "palyra bundle uninstall NAME -l SELECTOR",
-            ));
-        }
-        store.install(new, &platform(), &mut fetched.archive()?, accept)
-    };
-    change(job, &name, &postponement, delivery, Box::new(step)).await
+    change.fetched = Some(fetched);
+    change.delivery = delivery;
+    change.make(job, &name).await
 }
 
-/// Deletes the values of secrets that the machine may no longer have, and restarts their services without them.
-pub(crate) fn forget(context: &Arc<Context>, sources: Vec<String>) {
-    let context = Arc::clone(context);
-    tokio::spawn(async move {
-        let (store, _turn) = (&context.bundles.store, context.bundles.turn.lock().await);
-        let has = |name: &String| {
-            store
-                .report(name)
-                .is_ok_and(|it| sources.iter().any(|one| it.secrets.contains(one)))
-        };
-        for name in Vec::from_iter(names(store).filter(has)) {
-            // The agent goes on reporting a secret until the runner has deleted it, so the cluster asks again.
-            let deleted = runner_client::forget(&name, &sources).await;
-            match deleted.and_then(|()| store.forget(&name, &sources)) {
-                Ok(_) => tracing::warn!("deleted secrets of {name}, which this machine may no longer have"),
-                Err(error) => tracing::error!("cannot delete secrets of {name}: {}", error.message),
-            }
-        }
-        drop(context.reloads.refresh().await);
-    });
-}
-
-/// Waits while the bundle's services are busy, unless nothing changes for them. The job can be cancelled meanwhile.
-/// The root runner waits again as it stops them, for the time that is left.
-async fn await_idle(job: &Job, name: &str, is_current: bool) -> Postponement {
-    let postponement = super::services::postponement(&job.context.data, Some(name));
-    if !is_current {
-        postponement
-            .wait(|message| job.progress(DOWNLOADED, message))
-            .await;
+/// The settings and secrets of a deployment's job.
+fn delivery_of(job: &Job) -> Result<Option<Delivery>, Outcome> {
+    if job.task.configuration.is_empty() {
+        return Ok(None);
     }
-    postponement
+    match serde_json::from_slice::<Delivery>(&job.task.configuration) {
+        Ok(delivery) if delivery.problem.is_empty() => Ok(Some(delivery)),
+        Ok(delivery) => Err(Outcome::rejected("unconfigured", delivery.problem)),
+        // The parser's message could quote a secret.
+        Err(_) => Err(Outcome::rejected("bad_input", "the configuration is malformed")),
+    }
 }
 
 /// Refuses a version whose trial cannot end before the job's deadline, which would undo it.
 fn check_time(job: &Job, new: &Verified) -> Result<(), Outcome> {
-    let needed = new.trial.as_ref().map_or(0, |it| it.healthy_for_ms);
-    if job.task.deadline - Instant::now() >= Duration::from_millis(needed) {
+    let needed_ms = new.trial.as_ref().map_or(0, |trial| trial.healthy_for_ms);
+    if job.task.deadline - Instant::now() >= Duration::from_millis(needed_ms) {
         return Ok(());
     }
-    let (id, needed) = (new.id(), palyra_types::duration(needed));
-    let message =
-        format!("the trial of {id} takes {needed}, and the job has less time left; raise --timeout");
+    let needed = palyra_types::duration(needed_ms);
+    let message = format!(
+        "the trial of {} takes {needed}, and the job has less time left; raise --timeout",
+        new.id()
+    );
     Err(Outcome::rejected("too_little_time", message))
 }
 
-/// The result of the job, if it is the one whose trial has ended last.
-fn result_of_trial(job: &Job, name: &str) -> Result<Option<Value>, Outcome> {
-    let store = &job.context.bundles.store;
-    let read = || Ok((store.verdict(name)?, store.current(name)?, store.previous(name)?));
-    let (verdict, current, previous) = read().map_err(|error| outcome(&error))?;
-    let Some(verdict) = verdict.filter(|it| it.job == job.task.id) else {
-        return Ok(None);
-    };
-    if let Some(failure) = verdict.failure {
-        let message = failure.message(&verdict.version, current.as_ref().map(|it| &it.version));
-        return Err(Outcome::failed(&failure.code, message));
-    }
-    let previous = previous.map(|it| it.version);
-    Ok(Some(output_of(
-        name,
-        &Change {
-            current,
-            previous,
-            changed: true,
-        },
-    )))
-}
-
-fn output_of(name: &str, change: &Change) -> Value {
-    json!({
-        "name": name,
-        "version": change.current.as_ref().map(|it| &it.version),
-        "previous": change.previous,
-        "changed": change.changed,
-    })
-}
-
-type Step = Box<dyn FnOnce(&Store, Accept<'_>) -> palyra_bundle::Result<Change> + Send>;
-
-/// Changes the store, offers the result, and returns the job's output.
-async fn change(
-    job: &Job,
-    name: &str,
-    postponement: &Postponement,
-    delivery: Option<Delivery>,
-    step: Step,
-) -> Result<Value, Outcome> {
-    let bundles = &job.context.bundles;
-    let _turn = bundles.turn.lock().await;
-    job.commit();
-    let (context, own) = (Arc::clone(&job.context), name.to_owned());
-    let changed = blocking(move || {
-        let config = delivery.as_ref().map(|it| it.config.clone());
-        let store = &context.bundles.store.with_config(config);
-        let mut offer = context.bundles.shared().own.clone();
-        offer.reserve_others(store, &own);
-        let had_tools = has_tools(store, &own);
-        let mut accept = |new: &Verified, dir: &Path| {
-            // The owner may have withdrawn a key during a long download.
-            offer.keys.read()?.verify(new.head())?;
-            let delivery = Delivery {
-                config: store.config_for(new)?,
-                ..delivery.clone().unwrap_or_default()
-            };
-            offer
-                .add(new, dir)
-                .and_then(|_| runner_client::install(new, dir, delivery))
-        };
-        let old = store.current(&own).ok();
-        let change = match step(store, &mut accept) {
-            // If only the sync after the switch has failed, the node must still offer what the store has now.
-            Err(error) if store.current(&own).ok() == old => return Err(error),
-            change => change,
-        };
-        Ok((
-            change,
-            had_tools || has_tools(store, &own),
-            offer.worker.is_some(),
-        ))
-    });
-    let (change, affects_tools, is_worker) = changed.await?;
-    let refreshed = job.context.reloads.refresh().await;
-    let all = refreshed.map_err(|error| Outcome::failed("agent_stopped", error.message))?;
-    let settled = trial::settle(&job.context, name, Some(job), postponement).await;
-    let context = Arc::clone(&job.context);
-    let _ = tokio::task::spawn_blocking(move || context.bundles.collect()).await;
-    let mut change = change.map_err(|error| outcome(&error))?;
-    // The agent and the root runner have checked their files and units again.
-    change.changed |=
-        settled.is_ok() && result_of_trial(job, name).is_ok() && bundles.set_altered(name, false);
-    match (result_of_trial(job, name), settled) {
-        (Err(Outcome::Failed { code, message, .. }), Err(Outcome::Failed { message: more, .. })) => {
-            return Err(Outcome::failed(&code, format!("{message}. But {more}")));
+impl Change {
+    fn new(job: &Job, name: &str, order: Order) -> Change {
+        Change {
+            order,
+            postponement: services::postponement(&job.context.data, Some(name)),
+            fetched: None,
+            delivery: None,
         }
-        (verdict, settled) => settled.and(verdict)?,
+    }
+
+    /// Waits while the bundle's services are busy. The job can be cancelled meanwhile. The root runner waits again as
+    /// it stops them, for the time that is left.
+    async fn await_idle(&self, job: &Job) {
+        self.postponement
+            .wait(|message| job.progress(DOWNLOADED, message))
+            .await;
+    }
+
+    fn send(self, job: &Job, name: &str) -> oneshot::Receiver<Reply> {
+        let (reply, receiver) = oneshot::channel();
+        let event = Event::Ordered {
+            job: job.task.id.clone(),
+            order: self.order,
+            postpone_ms: millis(self.postponement.left()),
+        };
+        let waiter = Waiter {
+            job: job.clone(),
+            fetched: self.fetched,
+            delivery: self.delivery,
+            reply,
+        };
+        driver::send(&job.context, name, event, Some(Box::new(waiter)));
+        receiver
+    }
+
+    /// Has the life make the change, and returns the job's output.
+    async fn make(self, job: &Job, name: &str) -> Result<Value, Outcome> {
+        let bundles = &job.context.bundles;
+        let _turn = bundles.turn.lock().await;
+        job.commit();
+        let had_tools = has_tools(&bundles.store, name);
+        let mut receiver = self.send(job, name);
+        let reply = tokio::select! {
+            biased;
+            reply = &mut receiver => reply,
+            stop = job.interrupted() => {
+                if stop == Stop::Agent {
+                    return Err(agent_stopped());
+                }
+                cancel(job, name);
+                receiver.await
+            }
+        };
+        match reply {
+            Ok(Reply::Finished(conclusion)) => result_of(job, name, *conclusion, had_tools).await,
+            _ => Err(agent_stopped()),
+        }
+    }
+}
+
+fn cancel(job: &Job, name: &str) {
+    let event = Event::Cancelled {
+        job: job.task.id.clone(),
+        postpone_ms: millis(services::postponement(&job.context.data, Some(name)).left()),
     };
-    if let Some(broken) = all.iter().find(|it| it.name == name && !it.problem.is_empty()) {
-        let message = format!("{name} is installed, but is not offered: {}", broken.problem);
-        return Err(Outcome::failed("bundle_refused", message));
+    driver::send(&job.context, name, event, None);
+}
+
+fn agent_stopped() -> Outcome {
+    Outcome::failed("agent_stopped", "the node was stopped during the change")
+}
+
+async fn result_of(job: &Job, name: &str, conclusion: Conclusion, had_tools: bool) -> Result<Value, Outcome> {
+    job.context.facts.sent().await;
+    let bundles = &job.context.bundles;
+    let mut output = json!({
+        "name": name,
+        "version": conclusion.version,
+        "previous": conclusion.previous,
+        "changed": conclusion.is_changed,
+    });
+    if let Some(health) = conclusion
+        .health
+        .filter(|health| health.condition != Condition::Working)
+    {
+        output["health"] = health.condition.as_str().into();
+        output["cause"] = health.cause.into();
     }
-    bundles.facts.sent().await;
-    let mut output = output_of(name, &change);
-    if name == palyra_bundle::KEYS {
-        output["not_offered"] = all
-            .iter()
-            .filter(|it| !it.problem.is_empty())
-            .map(|it| it.name.as_str())
-            .collect();
+    let service_output =
+        Some(conclusion.output).filter(|text| !text.is_empty() && job.task.takes_service_output);
+    match conclusion.error {
+        None => {}
+        Some(JobError::Step(error)) => return Err(outcome(&error)),
+        Some(JobError::Unhealthy { code, message }) => {
+            let output =
+                service_output.map_or(String::new(), |text| json!({"service_output": text}).to_string());
+            return Err(Outcome::Failed {
+                code,
+                message,
+                output,
+            });
+        }
     }
-    if affects_tools {
-        output["next"] = json!(match is_worker {
-            true =>
-                "to apply the change to the tools, an admin runs `palyra worker upgrade NAME`, \
-                     and has the worker restarted when that asks for it",
-            false => "this node is not a worker, so it does not offer the bundle's tools",
-        });
+    if let Some(text) = service_output {
+        output["service_output"] = text.into();
+    }
+    let refused = bundles.shared().refused.clone();
+    if let Some(problem) = refused.get(name) {
+        return Err(Outcome::failed(
+            "bundle_refused",
+            format!("{name} is installed, but is not offered: {problem}"),
+        ));
+    }
+    if name == KEYS {
+        output["not_offered"] = refused.into_keys().collect();
+    }
+    if had_tools || has_tools(&bundles.store, name) {
+        output["next"] = next_for_tools(bundles.shared().own.worker.is_some()).into();
     }
     Ok(output)
 }
 
+fn next_for_tools(is_worker: bool) -> &'static str {
+    if is_worker {
+        "to apply the change to the tools, an admin runs `palyra worker upgrade NAME`, and has the worker restarted \
+         when that asks for it"
+    } else {
+        "this node is not a worker, so it does not offer the bundle's tools"
+    }
+}
+
 /// Whether the installed version of `name` declares tools.
 fn has_tools(store: &Store, name: &str) -> bool {
-    let head = store.current(name).ok().flatten().and_then(|it| it.head().ok());
+    let head = store
+        .current(name)
+        .ok()
+        .flatten()
+        .and_then(|current| current.head().ok());
     head.is_some_and(|head| !head.manifest().tools.is_empty())
 }

@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use palyra_bundle::{Installed, Service};
+use palyra_bundle::life::Activation;
+use palyra_bundle::{Installed, Service, Store};
 use palyra_capability::{MAX_TIMEOUT, Program, parse_duration};
 use palyra_host::error::{Error, Kind, Result};
-use palyra_runner::Settings;
 use palyra_runner::services::Postponement;
+use palyra_runner::{Activate, Settings};
 
 use crate::data_dir::{DataDir, NodeConfig};
 
@@ -24,6 +25,22 @@ pub(super) fn program(bundle: &Installed, service: &Service) -> Program {
         data_paths: service.data_paths.iter().map(PathBuf::from).collect(),
         settings: None,
     }
+}
+
+/// The root runner's request for an activation.
+pub(super) fn request(store: &Store, name: &str, activation: &Activation) -> Activate {
+    let mut request = Activate::none(name, Duration::from_millis(activation.postpone_ms));
+    request.is_healthy = activation.is_accepted;
+    request.repairs = activation.repairs;
+    if let Some(copy) = &activation.copy {
+        // Damage to the agent's copy must not stop the services, which run the runner's.
+        let head = store.installed(name, copy).head();
+        if head.ok().is_none_or(|head| head.manifest().needs_runner()) {
+            request.digest = Some(copy.release.digest.clone());
+        }
+        request.config = copy.config.digest();
+    }
+    request
 }
 
 /// Validates the owner's `max_postpone`.

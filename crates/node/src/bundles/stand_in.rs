@@ -8,7 +8,7 @@ use palyra_types::facts;
 use serde_json::Value;
 
 use crate::base::task::Task;
-use crate::facts::Extra;
+use crate::facts::{Extra, Group};
 
 /// Takes the place of a simulated node's store of bundles.
 #[derive(Default)]
@@ -29,7 +29,10 @@ impl StandIn {
             }
             ([facts::STATE, name].concat(), report.to_string())
         };
-        reported.set([(facts::bundle(name), version.to_owned()), state].into());
+        reported.set(
+            Group::Bundles,
+            [(facts::bundle(name), version.to_owned()), state].into(),
+        );
         reported.sent().await;
         Outcome::Succeeded(task.payload.clone())
     }

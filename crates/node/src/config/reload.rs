@@ -15,6 +15,7 @@ pub(crate) trait Reload: Send + Sync {
     fn refresh(&self) -> BoxFuture<'_, Result<Vec<BundleStatus>, Error>>;
     fn check_next_start(&self) -> BoxFuture<'_, Result<(), Outcome>>;
     fn options(&self) -> Options;
+    fn edit_status(&self, edit: &dyn Fn(&mut [BundleStatus]));
     /// Reloads the owner's files, and returns the changes as JSON.
     fn reload(&self) -> BoxFuture<'_, Result<Vec<u8>, Error>>;
 }
@@ -44,6 +45,13 @@ impl ReloadHandle {
         match self.0.get() {
             Some(reloader) => reloader.check_next_start().await,
             None => Ok(()),
+        }
+    }
+
+    /// Changes the bundles in the agent's status, without a refresh.
+    pub(crate) fn edit_status(&self, edit: &dyn Fn(&mut [BundleStatus])) {
+        if let Ok(reloader) = self.reloader() {
+            reloader.edit_status(edit);
         }
     }
 

@@ -212,6 +212,12 @@ impl Reload for Reloads {
         self.0.upgrade().map(|it| it.options.clone()).unwrap_or_default()
     }
 
+    fn edit_status(&self, edit: &dyn Fn(&mut [BundleStatus])) {
+        if let Some(reloader) = self.0.upgrade() {
+            reloader.status.send_modify(|status| edit(&mut status.bundles));
+        }
+    }
+
     fn reload(&self) -> BoxFuture<'_, Result<Vec<u8>>> {
         Box::pin(async { Ok(serde_json::to_vec(&self.run().await?).unwrap_or_default()) })
     }
@@ -288,6 +294,7 @@ impl Reloader {
         })?;
         let reloaded = self.install(&setup, &mut entries);
         *self.setup() = setup;
+        bundles::driver::broadcast(&self.executor.machine, &palyra_bundle::life::Event::Reloaded);
         self.status.send_modify(|status| status.reload_error.clear());
         let Reloaded {
             added,
@@ -325,7 +332,7 @@ impl Reloader {
         let (trusted_keys, mut servers) = (keys.describe(), setup.servers.clone());
         let machine = &self.executor.machine;
         let taken = [own.as_slice(), &servers].concat();
-        let (added, bundles, mut facts) = machine.bundles.offer(&setup.owners, &self.options, keys, &taken);
+        let (added, bundles) = machine.bundles.offer(&setup.owners, &self.options, keys, &taken);
         let mut obstacles = setup.obstacles();
         obstacles.extend(
             added
@@ -338,6 +345,9 @@ impl Reloader {
                 Some(_) => servers.push(entry),
                 None => own.push(entry),
             }
+        }
+        if palyra_runner::Settings::of(self.data.dir()).is_some() {
+            capability::standard::open_logs(&mut own, &palyra_runner::units_with_shared_logs());
         }
         let refused = bundles.iter().filter(|bundle| !bundle.problem.is_empty());
         obstacles.extend(refused.map(|bundle| format!("the bundle {}: {}", bundle.name, bundle.problem)));
@@ -352,10 +362,15 @@ impl Reloader {
             entries: entries.iter().collect(),
         })
         .with(machine.bundles.service_programs());
-        let unavailable = [obstacles.clone(), programs.blocked_directories(entries)].concat();
-        facts.extend(crate::facts::unavailable(&unavailable));
+        let unavailable = [
+            machine.bundles.reports.pending(),
+            obstacles.clone(),
+            programs.blocked_directories(entries),
+        ]
+        .concat();
+        let mut facts = std::collections::BTreeMap::from_iter(crate::facts::unavailable(&unavailable));
         facts.extend(crate::agent::streams::list_ports(&self.executor, &mut own));
-        machine.facts.set(facts);
+        machine.facts.set(crate::facts::Group::Other, facts);
         *self
             .executor
             .programs
@@ -373,7 +388,9 @@ impl Reloader {
         self.servers.publish(&self.status);
         self.status.send_modify(|status| {
             status.obstacles.clone_from(&obstacles);
-            (status.trusted_keys, status.bundles) = (trusted_keys, bundles);
+            status.trusted_keys = trusted_keys;
+            status.bundles = bundles;
+            machine.bundles.reports.describe(&mut status.bundles);
         });
         Reloaded::between(&before, entries, obstacles)
     }

@@ -104,7 +104,7 @@ async fn serve(
     let (stop_agent, stop) = watch::channel(false);
     let prompts = Arc::new(Prompts::default());
     let (mut agent, reloader) = assemble(&data, &config, Arc::clone(&prompts), stop)?;
-    crate::bundles::trial::resume(&reloader.executor.machine);
+    crate::bundles::driver::start(&reloader.executor.machine);
     agent.jobs.resume();
     resume_upgrade(&data, &config, &mut agent.jobs);
     let (status, reloads) = (agent.status.subscribe(), Reloads::of(&reloader));

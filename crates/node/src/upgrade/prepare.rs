@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use palyra_bundle::store::Installed;
-use palyra_bundle::{AGENT, Mode, Store, Verified, Version, code, platform};
+use palyra_bundle::{AGENT, Files, Mode, Store, Verified, Version, code, platform};
 use palyra_capability::Outcome;
 use serde::Deserialize;
 use serde_json::Value;
@@ -193,16 +193,12 @@ async fn install(job: &Job, data: &DataDir, store: Store, has_bundle: bool) -> R
     );
     let (installed, verified) = blocking(move || {
         let installed = match &fetched {
-            Some(new) => {
-                store
-                    .install(
-                        &new.verified,
-                        &platform(),
-                        &mut new.archive()?,
-                        &mut |_, _| Ok(()),
-                    )?
-                    .current
-            }
+            Some(new) => Some(store.install(
+                &new.verified,
+                &platform(),
+                Files::Archive(&mut new.archive()?),
+                None,
+            )?),
             None => store.current(AGENT)?,
         };
         let installed = installed.ok_or_else(|| unusable("the kept version's files are gone"))?;
@@ -226,8 +222,8 @@ pub(super) fn upgrade_runner(data: &DataDir, keys: &Keys) -> palyra_bundle::Resu
     let installed = store
         .current(AGENT)?
         .ok_or_else(|| unusable("its files are gone"))?;
-    let verified = keys.read()?.verify(&installed.head()?)?;
-    runner_client::install(&verified, &installed.dir, Default::default())
+    keys.read()?.verify(&installed.head()?)?;
+    runner_client::install(&installed, Default::default())
 }
 
 fn release(data: &Path, installed: &Installed, verified: &Verified) -> palyra_bundle::Result<Release> {

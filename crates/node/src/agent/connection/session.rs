@@ -386,7 +386,10 @@ pub(crate) fn take(agent: &mut Agent, message: wire::ServerMessage) -> std::resu
         Some(Heard::Attached(attached)) => agent.learn(&attached.endpoints),
         Some(Heard::Heartbeat(answer)) if !answer.endpoints.is_empty() => agent.learn(&answer.endpoints),
         Some(Heard::Rotate(rotate)) => agent.credentials.ask(&format!("an operator: {}", rotate.reason)),
-        Some(Heard::Forget(it)) => crate::bundles::jobs::forget(&agent.jobs.executor.machine, it.sources),
+        Some(Heard::Forget(forget)) => {
+            let event = palyra_bundle::life::Event::SecretsWithdrawn(forget.sources.into_iter().collect());
+            crate::bundles::driver::broadcast(&agent.jobs.executor.machine, &event);
+        }
         Some(Heard::Dial(dial)) => crate::agent::streams::serve(agent, dial),
         Some(Heard::Worker(order)) => {
             if let Some(manager) = &mut agent.manager {

@@ -1,0 +1,138 @@
+//! Asks systemd for the state of a service. This needs no privileges.
+
+use palyra_bundle::life::{Exit, ServiceState};
+use palyra_host::systemd::call;
+
+const PROPERTIES: &str = "LoadState,ActiveState,SubState,Job,Result,Restart,NRestarts,ExecMainCode,ExecMainStatus,\
+    ActiveEnterTimestampMonotonic";
+
+/// The state of the unit with this name. Blocks.
+pub fn state(unit: &str) -> ServiceState {
+    match call("systemctl", &["show", "--property", PROPERTIES, "--", unit]) {
+        Ok(text) => Properties(&text).state(monotonic_us()),
+        Err(_) => ServiceState::Unknown("systemctl does not respond to this user".to_owned()),
+    }
+}
+
+/// Whether SELinux is enforcing.
+pub(crate) fn has_selinux() -> bool {
+    std::fs::read("/sys/fs/selinux/enforce").is_ok_and(|mode| mode.starts_with(b"1"))
+}
+
+/// The clock of systemd's monotonic timestamps, in microseconds.
+fn monotonic_us() -> u64 {
+    #[cfg(target_os = "linux")]
+    if let Ok(now) = nix::time::ClockId::CLOCK_MONOTONIC.now() {
+        return u64::try_from(std::time::Duration::from(now).as_micros()).unwrap_or(u64::MAX);
+    }
+    0
+}
+
+/// The output of `systemctl show`.
+struct Properties<'a>(&'a str);
+
+impl Properties<'_> {
+    fn get(&self, name: &str) -> &str {
+        let mut lines = self.0.lines();
+        lines
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
+            .unwrap_or("")
+    }
+
+    fn number(&self, name: &str) -> u64 {
+        self.get(name).parse().unwrap_or(0)
+    }
+
+    fn state(&self, now_us: u64) -> ServiceState {
+        let started_us = self.number("ActiveEnterTimestampMonotonic");
+        match self.get("ActiveState") {
+            "active" | "reloading" | "refreshing" => ServiceState::Running {
+                run: started_us,
+                for_ms: now_us.saturating_sub(started_us) / 1_000,
+                is_restarted: self.number("NRestarts") > 0,
+            },
+            "activating" if self.get("SubState").starts_with("auto-restart") => {
+                ServiceState::Exited(self.exit())
+            }
+            "activating" | "deactivating" => ServiceState::Starting,
+            "inactive" | "failed" if self.number("Job") != 0 => ServiceState::Starting,
+            "inactive" | "failed" if !["loaded", "masked"].contains(&self.get("LoadState")) => {
+                ServiceState::Missing
+            }
+            // With `Restart=always`, a unit fails only if its program exits with an error when somebody stops it.
+            "failed" if self.get("Restart") != "always" => ServiceState::Exited(self.exit()),
+            "inactive" | "failed" => ServiceState::Stopped,
+            other => ServiceState::Unknown(format!("systemd calls it {other:?}")),
+        }
+    }
+
+    fn exit(&self) -> Exit {
+        const EXITED: u64 = 1;
+        let status = i32::try_from(self.number("ExecMainStatus")).unwrap_or(i32::MAX);
+        // systemd has its own exit statuses for the steps before a program is executed.
+        let predicate = match (self.number("ExecMainCode"), status) {
+            (0, _) if self.get("Result") == "timeout" => {
+                "has waited in vain for the `ready_port` of another service"
+            }
+            (0, _) | (EXITED, 216 | 217 | 226 | 238) => "could not be prepared by systemd; see its log",
+            (EXITED, 200) => "cannot enter its bundle's directory (status 200)",
+            (EXITED, 203) if has_selinux() => {
+                "cannot be executed (status 203); SELinux may have denied that: ausearch -m avc -ts recent"
+            }
+            (EXITED, 203) => {
+                "cannot be executed (status 203); check its interpreter, its line ends and noexec mounts"
+            }
+            (EXITED, 243) if has_selinux() => "lacks a secret, or SELinux has denied reading it (status 243)",
+            (EXITED, 243) => "lacks a secret (status 243)",
+            (EXITED, _) => return Exit::Status(status),
+            _ => return Exit::Signal(status),
+        };
+        Exit::NotStarted(predicate.to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn crash_is_told_from_a_stop_and_from_a_start() {
+        let crashed = "ActiveState=activating SubState=auto-restart";
+        let running = ServiceState::Running {
+            run: 1_000,
+            for_ms: 8,
+            is_restarted: true,
+        };
+        for (properties, expected) in [
+            (
+                "ActiveState=active NRestarts=2 ActiveEnterTimestampMonotonic=1000",
+                running,
+            ),
+            (
+                &format!("{crashed} ExecMainCode=1 ExecMainStatus=4"),
+                ServiceState::Exited(Exit::Status(4)),
+            ),
+            (
+                &format!("{crashed} ExecMainCode=2 ExecMainStatus=9"),
+                ServiceState::Exited(Exit::Signal(9)),
+            ),
+            (
+                "ActiveState=activating SubState=start-pre",
+                ServiceState::Starting,
+            ),
+            ("ActiveState=inactive Job=17", ServiceState::Starting),
+            ("ActiveState=inactive LoadState=not-found", ServiceState::Missing),
+            (
+                "ActiveState=failed ExecMainCode=1 ExecMainStatus=143",
+                ServiceState::Stopped,
+            ),
+            (
+                "ActiveState=failed Restart=no ExecMainCode=1 ExecMainStatus=1",
+                ServiceState::Exited(Exit::Status(1)),
+            ),
+        ] {
+            let text = format!("{properties} LoadState=loaded Restart=always Job=").replace(' ', "\n");
+            assert_eq!(Properties(&text).state(9_000), expected, "{properties}");
+        }
+    }
+}

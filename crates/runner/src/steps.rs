@@ -1,0 +1,161 @@
+//! Serves the requests that change a bundle: [`switch`] decides the steps, and this module performs them.
+//!
+//! These requests need no signatures, because they start only the version that the runner has accepted last, or the
+//! healthy one before it. A machine can therefore go back even if its list of keys is damaged.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use palyra_bundle::life::switch::{self, Found, Step, Wanted};
+use palyra_bundle::{AGENT, KEYS, explain};
+use palyra_host::files::{self, Folder};
+
+use super::{Activate, STORE, Settings, data, secrets, store, units};
+
+/// Why the runner has not served a request.
+pub(super) enum Refusal {
+    /// Any trial is settled, and only the services are not as they should be.
+    NotStarted(String),
+    Other(String),
+}
+
+impl From<String> for Refusal {
+    fn from(cause: String) -> Refusal {
+        Refusal::Other(cause)
+    }
+}
+
+impl From<palyra_bundle::Error> for Refusal {
+    fn from(error: palyra_bundle::Error) -> Refusal {
+        Refusal::Other(explain(&error))
+    }
+}
+
+/// Makes one change to the store at a time, and then deletes the versions and secrets that nothing uses.
+pub(super) fn change(name: &str, work: impl FnOnce(&Found) -> Result<(), Refusal>) -> Result<(), Refusal> {
+    palyra_bundle::check_name(name)?;
+    let _lock = lock().map_err(|error| format!("{STORE}: {error}"))?;
+    let done = work(&find(name)?);
+    store().collect(name, &|path| units::uses(name, path) || is_locked(path));
+    secrets::collect(name);
+    // On a full disk, the spares that are left must do.
+    let _ = fill_reserves(!units::present(name).is_empty());
+    done
+}
+
+fn lock() -> io::Result<File> {
+    fs::create_dir_all(STORE)?;
+    let file = files::open_append(&Path::new(STORE).join(".lock"), Folder::Any)?;
+    file.lock()?;
+    Ok(file)
+}
+
+/// Whether a running job uses this directory or settings file.
+fn is_locked(path: &Path) -> bool {
+    File::open(path).is_ok_and(|file| file.try_lock().is_err())
+}
+
+/// Sets aside the space for the way back.
+pub(super) fn fill_reserves(has_units: bool) -> io::Result<()> {
+    store().reserve().fill()?;
+    if has_units {
+        units::reserve().fill()?;
+    }
+    Ok(())
+}
+
+fn find(name: &str) -> Result<Found, Refusal> {
+    let mut found = Found {
+        state: store().state(name)?,
+        data_copy: data::copy_of(name),
+        ..Found::default()
+    };
+    if let Some(tried) = found.state.tried() {
+        let tried = store().installed(name, tried);
+        found.trial_restores_data = tried.head().is_ok_and(|head| head.manifest().restores_data());
+        found.trial_has_units = units::any_runs(&tried);
+    }
+    Ok(found)
+}
+
+pub(super) fn activate(settings: &Settings, request: &Activate) -> Result<(), Refusal> {
+    let wanted = Wanted {
+        digest: request.digest.as_deref(),
+        config: &request.config,
+        is_accepted: request.is_healthy,
+    };
+    change(&request.name, |found| {
+        perform(settings, request, found, switch::activate(found, wanted))
+    })
+}
+
+/// Restarts the services without these secrets, at once. An application's lock must not keep a value on the machine.
+pub(super) fn forget(settings: &Settings, name: &str, sources: Vec<String>) -> Result<(), Refusal> {
+    let at_once = Activate::none(name, Duration::ZERO);
+    let sources = sources.into_iter().collect();
+    change(name, |found| {
+        perform(settings, &at_once, found, switch::forget(found, &sources))
+    })
+}
+
+pub(super) fn remove(settings: &Settings, name: &str) -> Result<(), Refusal> {
+    if [AGENT, KEYS].contains(&name) {
+        return Err(format!("{name} cannot be removed; install a newer version").into());
+    }
+    let at_once = Activate::none(name, Duration::ZERO);
+    change(name, |found| {
+        perform(settings, &at_once, found, switch::remove(found))
+    })
+}
+
+/// Performs the steps until one fails.
+pub(super) fn perform(
+    settings: &Settings,
+    request: &Activate,
+    found: &Found,
+    steps: Vec<Step>,
+) -> Result<(), Refusal> {
+    let mut result = Ok(());
+    for step in steps {
+        if result.is_ok() || step == Step::RestartServices {
+            result = result.and(perform_one(settings, request, found, step));
+        }
+    }
+    result
+}
+
+fn perform_one(settings: &Settings, request: &Activate, found: &Found, step: Step) -> Result<(), Refusal> {
+    let name = request.name.as_str();
+    match step {
+        Step::CheckRoom => data::check_room(name)?,
+        Step::DeleteUnits => units::delete(request)?,
+        Step::CopyData => {
+            let tried = found
+                .state
+                .tried()
+                .ok_or(format!("no version of {name} is on trial"))?;
+            data::copy(store().installed(name, tried).head()?.manifest())?;
+        }
+        Step::RestoreData => data::restore(name)?,
+        Step::DeleteDataCopy => data::delete_copy(name)?,
+        Step::DeleteFailedData => data::delete_failed(name)?,
+        Step::DeleteSecrets(sources) => secrets::delete(name, &sources)?,
+        Step::Save(state) => store().save(name, &state)?,
+        Step::RunUnits(copy) => {
+            let copy = copy.map(|copy| store().installed(name, &copy));
+            units::run(settings, request, copy.as_ref()).map_err(Refusal::NotStarted)?;
+        }
+        Step::RewriteUnits(copy) => units::rewrite(settings, &store().installed(name, &copy))?,
+        Step::RestartServices => units::restart(name)?,
+        Step::FailAsMissing => {
+            let cause = format!("the root runner lacks this version of {name}; install it again");
+            return Err(Refusal::NotStarted(cause));
+        }
+        Step::FailAsUndecided => {
+            return Err(format!("an earlier trial of {name} has not ended; try again").into());
+        }
+    }
+    Ok(())
+}
