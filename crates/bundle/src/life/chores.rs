@@ -171,6 +171,8 @@ impl Life {
                 self.adopt(State::default());
                 self.damage = Some(error);
             }
+            // A difference describes the current version, and this inspection was of the tried one.
+            Chore::Inspect if self.state.tried().is_some() => {}
             Chore::Inspect => self.difference = Some(error.message),
             // Planted: a step back is tried once.
             _ if palyra_fault::planted("life-undo-not-retried") => {}
