@@ -182,7 +182,10 @@ impl Life {
 
     /// Takes the stored state. It differs at the agent's start, and after the owner has deleted the bundle's directory.
     fn adopt(&mut self, stored: State) {
-        self.damage = None;
+        // The root runner may have services and secrets that this state does not name, and so would not report.
+        if self.damage.take().is_some() || stored != self.state {
+            self.chores.add([Chore::Switch]);
+        }
         if stored == self.state {
             return;
         }
@@ -192,7 +195,6 @@ impl Life {
         self.chores.add([Chore::Forget, Chore::Inspect]);
         if self.state.unfinished.is_some() {
             self.watch = Watch::changing(self.now);
-            self.chores.add([Chore::Switch]);
         }
         if self.reported.is_some() {
             self.chores.add([Chore::Offer]);
