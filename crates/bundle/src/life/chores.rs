@@ -98,13 +98,14 @@ impl Life {
     /// `None` if the chore has nothing to do.
     fn action_of(&self, chore: Chore) -> Option<Action> {
         let is_removing = self.state.unfinished == Some(Unfinished::Removal);
+        let is_state_unknown = self.damage.is_some() && self.state == State::default();
         match chore {
             Chore::Save => Some(Action::Save(Box::new(self.state.clone()))),
             Chore::Load if self.chores.failed.contains_key(&Chore::Save) => None,
             Chore::Load => Some(Action::Load),
             Chore::Forget if self.state.withdrawn.is_empty() || is_removing => None,
             Chore::Forget => Some(Action::Forget(self.state.withdrawn.clone())),
-            Chore::Switch if self.damage.is_some() || self.state.tried().is_some() => None,
+            Chore::Switch if is_state_unknown || self.state.tried().is_some() => None,
             Chore::Switch if is_removing => Some(Action::Remove {
                 postpone_ms: self.postpone_until.saturating_sub(self.now),
             }),
@@ -168,7 +169,10 @@ impl Life {
         match chore {
             // Each inspection tries again.
             Chore::Load => {
-                self.adopt(State::default());
+                // An I/O error says nothing about the contents, so the last known state stays.
+                if error.code != code::IO {
+                    self.adopt(State::default());
+                }
                 self.damage = Some(error);
             }
             // A difference describes the current version, and this inspection was of the tried one.
