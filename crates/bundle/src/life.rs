@@ -239,6 +239,7 @@ impl Life {
             .clone()
             .or(damage)
             .or(self.difference.clone())
+            .or_else(|| self.failed_cleanup())
             .unwrap_or_default();
         if let Some(health) = health {
             report.condition = Some(health.condition);

@@ -239,6 +239,14 @@ impl Life {
         })
     }
 
+    /// While a precautionary switch fails, the root runner may have the secrets of an abandoned installation.
+    pub(super) fn failed_cleanup(&self) -> Option<String> {
+        let cause = &self.chores.failed.get(&Chore::Switch)?.message;
+        Some(format!(
+            "cannot clean up the root runner, and keeps trying: {cause}"
+        ))
+    }
+
     /// Describes the most important chore that keeps failing.
     pub(super) fn pending(&self) -> Option<String> {
         if let Some(error) = self.chores.failed.get(&Chore::Forget) {
