@@ -11,8 +11,9 @@
 //! | [`switch`] | the root runner's half, which cannot trust the agent's: the order of stops, data copies and starts |
 //!
 //! Invariants: only the `State` survives a restart. A step forwards is stored before it takes effect. A step back
-//! takes effect even if it cannot be stored, and is retried until it is complete. A bundle is reported as working only
-//! after an observation, and before the result of the job that changed it.
+//! takes effect even if it cannot be stored, and is retried until it is complete; it waits only while the disk may
+//! name the new version as accepted. A bundle is reported as working only after an observation, and before the result
+//! of the job that changed it.
 
 mod change;
 mod chores;
@@ -45,6 +46,8 @@ pub struct Life {
     name: String,
     /// It is ahead of the disk while [`Chore::Save`] is due.
     state: State,
+    /// Whether a failed save of a step forwards may have reached the disk, where the next agent would find it.
+    is_disk_in_doubt: bool,
     /// Why the stored state cannot be read.
     damage: Option<Error>,
     /// Describes the running version, once its manifest has been read.

@@ -158,6 +158,14 @@ impl Life {
 
     /// Takes the result of the phase's action.
     pub(super) fn on_phase_done(&mut self, result: Result<Answer>) {
+        let saved = match &self.phase {
+            Phase::Committing(next) => Some(&next.state),
+            Phase::Accepting(state, _) => Some(&**state),
+            _ => None,
+        };
+        if result.is_err() && saved.is_some_and(|saved| saved.current() != self.state.current()) {
+            self.is_disk_in_doubt = true;
+        }
         match (std::mem::take(&mut self.phase), result) {
             (
                 Phase::Staging(kept),

@@ -87,6 +87,10 @@ impl Life {
         }
         while let Some(chore) = self.chores.due.pop_first() {
             if let Some(action) = self.action_of(chore) {
+                if let Some(obstacle) = self.obstacle_to(&action) {
+                    self.chores.fail(self.now, chore, obstacle);
+                    continue;
+                }
                 self.chores.running = Some(chore);
                 return Some(action);
             }
@@ -95,13 +99,25 @@ impl Life {
         None
     }
 
+    /// The error of another chore that must succeed before this action.
+    fn obstacle_to(&self, action: &Action) -> Option<Error> {
+        let failed = &self.chores.failed;
+        match action {
+            // The root runner would discard the version and the data that the next agent takes for the current ones.
+            Action::Activate(_) | Action::Collect if self.is_disk_in_doubt => {
+                failed.get(&Chore::Save).cloned()
+            }
+            _ => None,
+        }
+    }
+
     /// `None` if the chore has nothing to do.
     fn action_of(&self, chore: Chore) -> Option<Action> {
         let is_removing = self.state.unfinished == Some(Unfinished::Removal);
         let is_state_unknown = self.damage.is_some() && self.state == State::default();
         match chore {
             Chore::Save => Some(Action::Save(Box::new(self.state.clone()))),
-            Chore::Load if self.chores.failed.contains_key(&Chore::Save) => None,
+            Chore::Load if self.chores.failed.contains_key(&Chore::Save) && !self.is_disk_in_doubt => None,
             Chore::Load => Some(Action::Load),
             Chore::Forget if self.state.withdrawn.is_empty() || is_removing => None,
             Chore::Forget => Some(Action::Forget(self.state.withdrawn.clone())),
@@ -136,6 +152,10 @@ impl Life {
             self.chores.add([Chore::Offer, Chore::Collect, Chore::Inspect]);
         }
         match (chore, answer) {
+            (Chore::Save, _) => self.is_disk_in_doubt = false,
+            (_, Answer::Loaded(stored)) if self.is_disk_in_doubt => {
+                self.is_disk_in_doubt = stored.current() != self.state.current();
+            }
             (_, Answer::Loaded(stored)) => self.adopt(*stored),
             (
                 _,
@@ -166,7 +186,11 @@ impl Life {
     }
 
     fn on_chore_failed(&mut self, chore: Chore, error: Error) {
+        if chore == Chore::Save && self.is_disk_in_doubt {
+            self.chores.add([Chore::Load]);
+        }
         match chore {
+            Chore::Load if self.is_disk_in_doubt => {}
             // Each inspection tries again.
             Chore::Load => {
                 // An I/O error says nothing about the contents, so the last known state stays.
