@@ -172,8 +172,10 @@ impl Life {
                 }
             }
             (Chore::Forget, _) => {
-                self.state.withdrawn.clear();
-                self.chores.add([Chore::Save]);
+                let deleted = std::mem::take(&mut self.state.withdrawn);
+                self.state.forget(&deleted);
+                self.chores
+                    .add([Chore::Save, Chore::Offer, Chore::Collect, Chore::Inspect]);
             }
             (Chore::Switch, _) if self.state.unfinished.is_some() => {
                 if self.state.unfinished.take() == Some(Unfinished::Removal) {
@@ -229,22 +231,16 @@ impl Life {
         }
     }
 
-    /// Removes the withdrawn secrets from the state. The machine reports them until the root runner has deleted them.
+    /// Records the withdrawn secrets. The configuration names them until the root runner has deleted them, because the
+    /// runner recognises the verdict of a trial by the configuration's digest.
     pub(super) fn withdraw_secrets(&mut self) {
         let held = &std::mem::take(&mut self.to_withdraw) & &self.state.secrets();
-        if held.is_empty() {
+        if held.is_subset(&self.state.withdrawn) {
             return;
         }
-        self.state.forget(&held);
         self.state.withdrawn.extend(held);
         self.watch = Watch::changing(self.now);
-        self.chores.add([
-            Chore::Save,
-            Chore::Forget,
-            Chore::Offer,
-            Chore::Collect,
-            Chore::Inspect,
-        ]);
+        self.chores.add([Chore::Save, Chore::Forget]);
     }
 
     /// The error of a switch that the state depends on. Any other switch is only a precaution.

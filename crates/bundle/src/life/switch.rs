@@ -125,10 +125,17 @@ pub fn activate(found: &Found, wanted: Wanted<'_>) -> Vec<Step> {
 /// The steps that withdraw secrets. The values go first, because deleting needs no space.
 #[must_use]
 pub fn forget(found: &Found, sources: &BTreeSet<String>) -> Vec<Step> {
+    // Without the secrets, the tried and the current configuration may be equal, and no verdict could name one of them.
+    if found.state.tried().is_some() {
+        return vec![
+            Step::DeleteSecrets(sources.clone()),
+            Step::RestartServices,
+            Step::FailAsUndecided,
+        ];
+    }
     let mut state = found.state.clone();
     state.forget(sources);
-    // During a trial, the next activation decides whose units are written.
-    let current = state.current().filter(|_| state.tried().is_none()).cloned();
+    let current = state.current().cloned();
     let mut steps = vec![Step::DeleteSecrets(sources.clone()), Step::Save(Box::new(state))];
     steps.extend(current.map(Step::RewriteUnits));
     steps.push(Step::RestartServices);
@@ -165,7 +172,7 @@ fn settle_trial(found: &Found, wanted: Wanted<'_>) -> (Vec<Step>, State) {
         }
         return (steps, state);
     };
-    if !is_wanted(&state, tried, wanted) || found.data_copy == DataCopy::Restoring {
+    if !is_wanted(tried, wanted) || found.data_copy == DataCopy::Restoring {
         if has_copy || found.trial_has_units {
             steps.push(Step::DeleteUnits);
         }
@@ -187,12 +194,6 @@ fn settle_trial(found: &Found, wanted: Wanted<'_>) -> (Vec<Step>, State) {
     (steps, state)
 }
 
-/// The configuration matters only if it alone tells the tried version from the current one. The withdrawal of a secret
-/// changes it, and may have reached only one of the two stores.
-fn is_wanted(state: &State, tried: &Unpacked, wanted: Wanted<'_>) -> bool {
-    let is_same_release = state
-        .current()
-        .is_some_and(|current| current.release == tried.release);
-    let has_config = tried.config.digest() == wanted.config;
-    Some(tried.release.digest.as_str()) == wanted.digest && (has_config || !is_same_release)
+fn is_wanted(tried: &Unpacked, wanted: Wanted<'_>) -> bool {
+    Some(tried.release.digest.as_str()) == wanted.digest && tried.config.digest() == wanted.config
 }
