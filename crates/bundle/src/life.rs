@@ -208,6 +208,11 @@ impl Life {
         } else {
             Health::unknown(self.difference.as_deref().unwrap_or(watch::CHANGING))
         };
+        // Each retry of a withdrawal restarts the services, which must not cause two reports each time.
+        let is_in_flux = matches!(observed.condition, Condition::Working | Condition::Unknown);
+        if is_in_flux && !self.state.withdrawn.is_empty() {
+            return Some(Health::unknown(watch::CHANGING));
+        }
         // The services that were observed may not be those of the current version.
         let doubt = self.unfinished_switch().or(self.difference.clone());
         match doubt {

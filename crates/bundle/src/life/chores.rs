@@ -174,6 +174,7 @@ impl Life {
             (Chore::Forget, _) => {
                 let deleted = std::mem::take(&mut self.state.withdrawn);
                 self.state.forget(&deleted);
+                self.watch = Watch::changing(self.now);
                 self.chores
                     .add([Chore::Save, Chore::Offer, Chore::Collect, Chore::Inspect]);
             }
