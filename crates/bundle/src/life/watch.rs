@@ -122,9 +122,13 @@ impl Watch {
         let observed = finding.kind.condition();
         // A restart is no cure, and neither is a check that cannot run.
         let is_no_cure = finding.kind == Kind::Starting || !self.may_improve(now);
+        // Nor is the stop of another service than the one that keeps crashing.
+        let failed_service = self.finding().and_then(|failure| failure.service.as_deref());
+        let may_relapse = observed == Condition::Unknown
+            || observation.runs().any(|run| Some(run.service) == failed_service);
         if observed == reported {
             self.refine(now, finding);
-        } else if reported == Condition::Failing && observed == Condition::Unknown && is_no_cure {
+        } else if reported == Condition::Failing && may_relapse && is_no_cure {
             // The bundle stays failing.
         } else if was_in_doubt || matches!(finding.kind, Kind::Exited | Kind::Restarted) {
             self.report(now, finding);
