@@ -148,6 +148,10 @@ impl Life {
             Ok(answer) => answer,
             Err(error) => return self.on_chore_failed(chore, error),
         };
+        // The observations so far were of the services before the switch.
+        if chore == Chore::Switch && self.switch_error().is_some() {
+            self.watch = Watch::changing(self.now);
+        }
         if self.chores.failed.remove(&chore).is_some() {
             self.chores.add([Chore::Offer, Chore::Collect, Chore::Inspect]);
         }
