@@ -227,6 +227,7 @@ impl Life {
             (Phase::Verifying(Some(proof)), _) => match proof.judge_start(self.now, &profile, observation) {
                 // Planted: the version that the machine goes back to is taken to work.
                 _ if palyra_fault::planted("life-way-back-unchecked") => self.on_verified(observation),
+                _ if self.watch.is_still_working(&profile, observation) => self.on_verified(observation),
                 Judgement::Open => self.watch.observe(self.now, &profile, observation),
                 Judgement::Passed => self.on_verified(observation),
                 Judgement::Failed(finding) => {
@@ -335,11 +336,11 @@ impl Life {
         let has_untried_checks = self
             .running_profile()
             .is_some_and(|profile| !profile.checks.is_empty() && !profile.has_trial_check());
-        if has_untried_checks {
-            self.phase = Phase::Verifying(None);
-        } else {
-            self.on_verified(observation);
+        if !has_untried_checks {
+            self.watch = Watch::working(observation);
         }
+        // The switch restarts a service whose unit was edited during the trial.
+        self.phase = Phase::Verifying(None);
     }
 
     fn fail_trial(&mut self, failure: Failure, finding: Option<&Finding>) {

@@ -82,6 +82,11 @@ impl Watch {
         }
     }
 
+    /// Whether the bundle is reported as working, and the observation has nothing against that.
+    pub(super) fn is_still_working(&self, profile: &Profile, observation: &Observation) -> bool {
+        matches!(self.reported, Reported::Working) && self.find(profile, observation).is_none()
+    }
+
     pub(super) fn look(&self, now: Millis, profile: &Profile) -> Look {
         Look {
             services: profile.services.clone(),
