@@ -159,6 +159,8 @@ pub fn remove(found: &Found) -> Vec<Step> {
         is_accepted: true,
     };
     let (mut steps, mut state) = settle_trial(found, nothing);
+    // The last step also stores the end of a trial, so a disk that refuses writes keeps no service and no secret.
+    steps.retain(|step| !matches!(step, Step::Save(_)));
     state.remove();
     steps.extend([
         Step::RunUnits(None),
