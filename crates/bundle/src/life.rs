@@ -116,7 +116,7 @@ impl Life {
             Event::AgentStarted { postpone_ms } => {
                 self.postpone_until = self.now + postpone_ms;
                 // The last agent may have stopped after the root runner had taken a version, and before the commit.
-                self.chores.add([Chore::Switch]);
+                self.chores.add([Chore::Switch, Chore::Offer]);
             }
             Event::Ordered {
                 job,

@@ -219,7 +219,7 @@ impl Life {
     fn adopt(&mut self, stored: State) {
         // The root runner may have services and secrets that this state does not name, and so would not report.
         if self.damage.take().is_some() || stored != self.state {
-            self.chores.add([Chore::Switch]);
+            self.chores.add([Chore::Switch, Chore::Offer]);
         }
         if stored == self.state {
             return;
@@ -230,9 +230,6 @@ impl Life {
         self.chores.add([Chore::Forget, Chore::Inspect]);
         if self.state.unfinished.is_some() {
             self.watch = Watch::changing(self.now);
-        }
-        if self.reported.is_some() {
-            self.chores.add([Chore::Offer]);
         }
     }
 
