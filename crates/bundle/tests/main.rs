@@ -3,6 +3,7 @@
 
 mod golden;
 mod kit;
+mod life;
 mod openssh;
 mod parsers;
 #[cfg(unix)]

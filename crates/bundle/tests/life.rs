@@ -1,0 +1,295 @@
+//! Examples of [`life::step`]. The simulator's hosts, in `jepsen/sim`, run it under random faults.
+
+use std::collections::BTreeSet;
+
+use palyra_bundle::life::{
+    self, Action, Answer, Conclusion, Effect, Event, Exit, JobError, Life, Millis, Observation, Order,
+    Profile, ServiceState, Status,
+};
+use palyra_bundle::{Condition, Config, Error, Release, Result, State, Trial, Unpacked, code};
+
+const MINUTE: Millis = 60_000;
+const SECRET: &str = "password@1.1";
+
+/// The state of a service at a given time after its activation.
+type Program = fn(Millis) -> ServiceState;
+
+fn steady(age: Millis) -> ServiceState {
+    ServiceState::Running {
+        run: 0,
+        for_ms: age,
+        is_restarted: false,
+    }
+}
+
+/// A service that exits `lifetime` after each start, and is restarted two seconds later.
+fn crashing(age: Millis, lifetime: Millis) -> ServiceState {
+    let period = lifetime + 2_000;
+    if age % period >= lifetime {
+        return ServiceState::Exited(Exit::Status(1));
+    }
+    ServiceState::Running {
+        run: age / period,
+        for_ms: age % period,
+        is_restarted: age >= period,
+    }
+}
+
+fn copy_of(version: &str) -> Unpacked {
+    Unpacked {
+        release: Release {
+            version: version.parse().unwrap(),
+            digest: version.repeat(64),
+        },
+        dir: format!("{version}_1"),
+        config: Config {
+            secrets: [("password".to_owned(), SECRET.to_owned())].into(),
+            ..Config::default()
+        },
+    }
+}
+
+/// One service, and a trial without a check.
+fn profile_of(copy: &Unpacked) -> Profile {
+    Profile {
+        digest: copy.release.digest.clone(),
+        trial: Some(Trial {
+            check: String::new(),
+            start_within_ms: MINUTE,
+            healthy_for_ms: 30_000,
+            restore_data: false,
+        }),
+        services: vec!["till".to_owned()],
+        checks: Vec::new(),
+    }
+}
+
+/// A machine with the steady version 1, on which a job installs version 2.
+struct Machine {
+    life: Life,
+    now: Millis,
+    wake_at: Millis,
+    stored: State,
+    /// The version whose service runs, and since when.
+    active: Unpacked,
+    activated_at: Millis,
+    new_program: Program,
+    /// Selects the actions that fail.
+    fails: fn(&Action) -> bool,
+    reports: Vec<Status>,
+    conclusion: Option<Conclusion>,
+}
+
+impl Machine {
+    /// Returns the machine at the start of the trial.
+    fn trying(new_program: Program) -> Machine {
+        let mut machine = Machine {
+            life: Life::new("shop"),
+            now: MINUTE,
+            wake_at: 0,
+            stored: State::default(),
+            active: copy_of("1"),
+            activated_at: 0,
+            new_program,
+            fails: |_| false,
+            reports: Vec::new(),
+            conclusion: None,
+        };
+        machine.stored.accept(copy_of("1"));
+        machine.send(Event::Ordered {
+            job: "job-1".to_owned(),
+            order: Order::InstallFetched { is_deployed: true },
+            postpone_ms: 0,
+        });
+        assert_eq!(machine.active, copy_of("2"));
+        machine
+    }
+
+    /// Applies an event, and performs the effects until the life sleeps.
+    fn send(&mut self, event: Event) {
+        let (life, effects) = life::step(std::mem::take(&mut self.life), self.now, event);
+        self.life = life;
+        for effect in effects {
+            match effect {
+                Effect::Run(action) => {
+                    let result = self.perform(action);
+                    self.send(Event::Done(result));
+                }
+                Effect::Observe(_) => self.send(Event::Observed(self.observe())),
+                Effect::SleepUntil(time) => self.wake_at = time,
+                Effect::Report(status) => self.reports.push(*status),
+                Effect::Finish(_, conclusion) => self.conclusion = Some(*conclusion),
+                Effect::Fetch(_) | Effect::Progress(..) => {}
+            }
+        }
+    }
+
+    fn perform(&mut self, action: Action) -> Result<Answer> {
+        if (self.fails)(&action) {
+            return Err(Error::new(code::IO, "the disk has failed"));
+        }
+        Ok(match action {
+            Action::Load => Answer::Loaded(Box::new(self.stored.clone())),
+            Action::Save(state) => {
+                self.stored = *state;
+                Answer::Done
+            }
+            Action::Stage { .. } => Answer::Staged {
+                copy: Box::new(copy_of("2")),
+                profile: profile_of(&copy_of("2")),
+                is_rewritten: false,
+            },
+            Action::Activate(activation) if activation.copy.as_ref() != Some(&self.active) => {
+                self.active = activation.copy.unwrap();
+                self.activated_at = self.now;
+                Answer::Done
+            }
+            Action::Inspect(copy) => Answer::Inspected {
+                profile: Some(profile_of(&copy)),
+                difference: None,
+                rest_ms: 0,
+            },
+            Action::ReadOutput(_) => Answer::Output("till:\nno such table\n".to_owned()),
+            _ => Answer::Done,
+        })
+    }
+
+    fn observe(&self) -> Observation {
+        let program = if self.active == copy_of("2") {
+            self.new_program
+        } else {
+            steady
+        };
+        Observation {
+            services: vec![("till".to_owned(), program(self.now - self.activated_at))],
+            checks: Vec::new(),
+        }
+    }
+
+    fn wait(&mut self, duration: Millis) {
+        let end = self.now + duration;
+        while self.wake_at <= end {
+            self.now = self.wake_at;
+            self.send(Event::Woke);
+        }
+        self.now = end;
+    }
+
+    fn status(&self) -> &Status {
+        self.reports.last().unwrap()
+    }
+
+    fn failure(&self) -> &str {
+        match &self.conclusion.as_ref().unwrap().error {
+            Some(JobError::Unhealthy { message, .. }) => message,
+            other => panic!("the job has ended with {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn slow_start_without_check_passes_although_service_exits_at_first() {
+    let mut machine = Machine::trying(|age| match age.checked_sub(20_000) {
+        None => crashing(age, 2_000),
+        Some(for_ms) => ServiceState::Running {
+            run: 5,
+            for_ms,
+            is_restarted: true,
+        },
+    });
+    machine.wait(49_000);
+    assert_eq!(
+        machine.conclusion, None,
+        "the 30 seconds count from the last start"
+    );
+    machine.wait(2_000);
+    assert_eq!(machine.stored.current(), Some(&copy_of("2")));
+    assert_eq!(machine.status().report.condition, Some(Condition::Working));
+    assert_eq!(machine.conclusion.unwrap().error, None);
+}
+
+#[test]
+fn version_that_was_never_healthy_is_not_called_healthy() {
+    let mut machine = Machine::trying(|age| crashing(age, 1_500));
+    machine.wait(2 * MINUTE);
+    assert_eq!(
+        machine.failure(),
+        "version 1 runs again, because version 2 was not healthy within 1m: the service till exited with status 1"
+    );
+    assert!(
+        machine
+            .reports
+            .iter()
+            .all(|status| status.version == "1".parse().ok())
+    );
+}
+
+#[test]
+fn undo_continues_when_save_fails_and_save_is_retried() {
+    let mut machine = Machine::trying(|age| crashing(age, 0));
+    machine.fails = |action| matches!(action, Action::Save(_));
+    machine.wait(2 * MINUTE);
+    assert_eq!(machine.active, copy_of("1"));
+    assert_eq!(machine.stored.tried(), Some(&copy_of("2")));
+    assert!(machine.failure().contains("cannot record its last change"));
+    assert!(machine.status().pending.is_some());
+
+    machine.fails = |_| false;
+    machine.wait(30_000);
+    assert_eq!(machine.stored.tried(), None);
+    assert_eq!(machine.status().pending, None);
+}
+
+#[test]
+fn undo_waits_while_disk_names_new_version_as_accepted() {
+    let mut machine = Machine::trying(steady);
+    // The save of the passed trial reaches the disk, and fails all the same.
+    machine.stored.end_trial(None);
+    machine.fails = |action| matches!(action, Action::Save(_));
+    machine.wait(2 * MINUTE);
+    assert_eq!(machine.active, copy_of("2"));
+    assert_eq!(machine.status().report.condition, Some(Condition::Unknown));
+
+    machine.fails = |_| false;
+    machine.wait(30_000);
+    assert_eq!(machine.active, copy_of("1"));
+    assert_eq!(machine.stored.current(), Some(&copy_of("1")));
+}
+
+#[test]
+fn read_error_does_not_make_bundle_look_uninstalled() {
+    let mut machine = Machine::trying(steady);
+    machine.fails = |action| matches!(action, Action::Load);
+    machine.wait(MINUTE);
+    assert_eq!(machine.status().version, "2".parse().ok());
+    assert_eq!(machine.status().report.problem, "the disk has failed");
+}
+
+#[test]
+fn flapping_service_causes_bounded_number_of_reports() {
+    let mut machine = Machine::trying(|age| crashing(age, 2 * MINUTE));
+    machine.wait(MINUTE);
+    machine.reports.clear();
+    machine.wait(180 * MINUTE);
+    assert!(machine.reports.len() < 10, "{:#?}", machine.reports);
+    assert_eq!(machine.status().report.condition, Some(Condition::Failing));
+}
+
+#[test]
+fn state_with_unfinished_steps_matches_golden_file() {
+    let mut machine = Machine::trying(|age| crashing(age, 0));
+    machine.fails = |action| matches!(action, Action::Activate(_) | Action::Forget(_));
+    machine.send(Event::SecretsWithdrawn(BTreeSet::from([SECRET.to_owned()])));
+    machine.wait(3 * MINUTE);
+    let mut state = machine.stored;
+    let mut reconfigured = copy_of("1");
+    reconfigured
+        .config
+        .settings
+        .insert("greeting".to_owned(), "hello".to_owned());
+    state.accept(reconfigured);
+
+    let golden = std::fs::read_to_string("tests/golden/unfinished.json").unwrap();
+    assert_eq!(serde_json::to_string_pretty(&state).unwrap(), golden.trim_end());
+    assert_eq!(serde_json::from_str::<State>(&golden).unwrap(), state);
+}
