@@ -42,7 +42,7 @@ check ci      rolling-upgrade   rolling_upgrade $previous_release
 check parts   console-basics    suite console form_input_survives markup_in_user_text_is_escaped
 check parts   api-story         suite api story
 check parts   week-basics       suite week disks services patches root_jobs root_bundles applications \
-    deployments conversion logins tools scrapes access contractor cuts restored
+    deployments migration conversion logins tools scrapes access contractor cuts restored
 
 check full    real-registry     real registry 25 --nemesis power,partition:leader
 check full    upgrade-from-0.3  rolling_upgrade f36e38c
@@ -136,10 +136,10 @@ lint_scripts() {
 }
 
 lint_python() {
-    local venv=$cache/lint-tools sources=(tests/suites/{compat,locomo} cluster/example/{web-server,shop}) output
+    local venv=$cache/lint-tools sources=(tests/suites/{compat,locomo} cluster/example/{web-server,shop,pos}) output
     output=$({ python3 -m venv "$venv" && "$venv/bin/pip" install -q ruff==0.17.8 mypy==2.5.0; } 2>&1) ||
         { echo "skipped: ruff and mypy: they cannot be installed: ${output##*$'\n'}"; return; }
-    "$venv/bin/ruff" check --no-cache tests cluster/example/{web-server,shop} \
+    "$venv/bin/ruff" check --no-cache tests cluster/example/{web-server,shop,pos} \
         --exclude=tests/suites/{api,deploy,egress,models,observe} &&
         "$venv/bin/mypy" --strict --cache-dir /dev/null "${sources[@]}"
 }

@@ -18,6 +18,7 @@ source=$PWD
 . tests/suites/week/root.sh
 . tests/suites/week/applications.sh
 . tests/suites/week/deployments.sh
+. tests/suites/week/health.sh
 . tests/suites/week/installations.sh
 . tests/suites/week/ports.sh
 . tests/suites/week/teams.sh
@@ -26,8 +27,9 @@ lab() { "$source/cluster/lab" "$@"; }
 on() { lab shell "$1" bash -euc "$2"; } # on MACHINE SCRIPT
 stop_all() {
     local name
-    for name in receiver shell request forward prometheus delay tinyproxy; do stop $name; done
+    for name in filler receiver shell request forward prometheus delay tinyproxy; do stop $name; done
     [ $EUID != 0 ] || lab down
+    ! mountpoint -q "$run/machines/small" || umount -l "$run/machines/small"
 }
 
 # written PAGE START: prints the first line of a guide that starts with this text.
@@ -45,7 +47,7 @@ trusted() { echo "--trust-key=$(cat "$1.pub")"; }
 
 cd "$run"
 for key in old-key new-key plain-key; do ssh-keygen -q -t ed25519 -N '' -f $key; done
-lab up 4 --manage till "$(trusted old-key)" --trust-bundles 'palyra-agent,palyra-trusted-keys,acme-*,shop' \
+lab up 4 --manage till "$(trusted old-key)" --trust-bundles 'palyra-agent,palyra-trusted-keys,acme-*,shop,pos' \
     --trust-root --trust-services --ssh >up.log 2>&1 || {
     [ $? = 77 ] || { cat up.log; exit 1; }
     echo "skipped: week: $(grep -m 1 -o 'this host cannot run a lab.*' up.log)"
