@@ -64,6 +64,7 @@ purge_node() { # purge_node NAME PROGRAM
         rm -rf /var/lib/palyra-runner || true
         rm -f /etc/palyra/runner.toml /etc/palyra/capabilities.d/standard.toml /etc/palyra/capabilities.d/checks.toml \
             $units/palyra-runner.socket $units/palyra-runner@.service
+        rmdir "$units"/palyra-*.service.wants 2>/dev/null || true
         rmdir /etc/palyra/capabilities.d /etc/palyra 2>/dev/null || true
     fi
 }

@@ -75,7 +75,11 @@ package() {
     script own root 'dpkg -i /share/palyra-agent_*.deb' | on packaged 'cat >>/etc/palyra-agent/capabilities.toml'
     palyra node reload packaged >/dev/null
     says 'Setting up' palyra node invoke packaged own
-    lacks runner on packaged 'dpkg --purge palyra-agent >/dev/null; ls /etc/systemd/system /var/lib'
+    says '' on packaged "$(written root 'sudo systemctl disable')"
+    says '' on packaged 'dpkg -i /share/palyra-agent_*.deb; systemctl restart palyra-agent'
+    fails 3 inactive on packaged 'systemctl is-active palyra-runner.socket'
+    says '' on packaged 'palyra-agent manage'
+    lacks runner on packaged 'dpkg --purge palyra-agent >/dev/null; ls -R /etc/systemd/system; ls /var/lib'
     palyra device revoke packaged --reason purged --yes >/dev/null 2>&1
     lab stop packaged
     echo "the package's agent with the root drop-in was converted, and a job installed its package again"

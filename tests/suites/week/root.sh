@@ -62,6 +62,44 @@ root_jobs() {
     echo "root jobs saw the real machine and outlived the agent; files that the agent could change were refused"
 }
 
+reboot_machine() { # reboot_machine MACHINE
+    local boot
+    boot=$(boot_of "$1")
+    on "$1" 'systemctl reboot --no-block' || true
+    await 120 "the reboot" has_rebooted "$1" "$boot"
+    await_job "$1"
+}
+has_root() { says '' palyra node invoke "$1" service.restart --set unit=till; }
+has_no_root() { fails 6 'cannot reach the root runner' palyra node invoke "$1" service.restart --set unit=till; }
+
+root_off() {
+    local machine
+    # till-4 gets the unit files of release 0.4.0.
+    on till-4 'cd /etc/systemd/system; systemctl -q disable --now palyra-runner.socket
+        sed -i "/^.Install/d; /^WantedBy=/d" palyra-runner.socket
+        sed -i "/^After=/i Wants=palyra-runner.socket" palyra-node.service.d/zz-managed.conf
+        systemctl daemon-reload; systemctl restart palyra-node'
+    await_job till-4
+    lacks Wants= on till-3 'cat /etc/systemd/system/palyra-node.service.d/zz-managed.conf'
+    for machine in till-3 till-4; do
+        has_root $machine
+        says '' on $machine "$(written root 'sudo sed')"
+        says '' on $machine "$(written root 'sudo systemctl disable')"
+        has_no_root $machine
+        on $machine 'systemctl restart palyra-node'
+        await_job $machine
+        has_no_root $machine
+        reboot_machine $machine
+        has_no_root $machine
+        says '' on $machine "$(written root 'sudo palyra-agent manage')"
+        await_job $machine
+        has_root $machine
+        reboot_machine $machine
+        has_root $machine
+    done
+    echo "root stayed off across a restart and a reboot, also with the units of 0.4.0, and manage turned it on again"
+}
+
 push() { # push NAME VERSION KEY: packs the directory NAME, with the entries on standard input
     mkdir -p "$1"
     { printf 'name = "%s"\nversion = "%s"\ncompress = false\n' "$1" "$2"; cat; } >"$1/bundle.toml"

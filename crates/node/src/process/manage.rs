@@ -81,6 +81,7 @@ pub(crate) fn remove(data: &DataDir, unit: &Unit) -> Result<()> {
         return Ok(());
     }
     drop(call("systemctl", &["stop", SOCKET_UNIT]));
+    drop(call("systemctl", &["disable", SOCKET_UNIT]));
     unit_files(Path::new(""), unit)
         .iter()
         .try_for_each(|(path, _)| put(path, None))?;
@@ -108,11 +109,14 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     prepare_user(user, &config, &settings, offered.files.as_deref())?;
     let owner = fs::metadata(data.dir()).map_err(|error| Error::io("read", data.dir(), &error))?;
     let is_converted = account(user).is_ok_and(|it| it.uid.as_raw() != owner.uid());
-    let switch = async |files: &[(PathBuf, Option<String>)], owner: &str| {
+    let switch = async |files: &[(PathBuf, Option<String>)], owner: &str, enables_socket: bool| {
         files
             .iter()
             .try_for_each(|(path, text)| put(path, text.as_deref()))?;
         unit.reload()?;
+        if enables_socket {
+            call("systemctl", &["enable", SOCKET_UNIT])?;
+        }
         if is_converted {
             unit.systemctl("stop")?;
             call(
@@ -127,11 +131,15 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     files.retain(|(path, text)| old(path).as_ref() != Some(text));
     let before = Vec::from_iter(files.iter().map(|(path, _)| (path.clone(), old(path))));
     let after = Vec::from_iter(files.into_iter().map(|(path, text)| (path, Some(text))));
-    let agent = match switch(&after, &format!("{user}:")).await {
+    let was_enabled = is_socket_enabled(&unit);
+    let agent = match switch(&after, &format!("{user}:"), true).await {
         Ok(agent) => agent,
         Err(error) => {
+            if !was_enabled {
+                drop(call("systemctl", &["disable", "--now", SOCKET_UNIT]));
+            }
             // The first error is the one to report, and an agent that was failing before fails again.
-            drop(switch(&before, &format!("{}:{}", owner.uid(), owner.gid())).await);
+            drop(switch(&before, &format!("{}:{}", owner.uid(), owner.gid()), false).await);
             return Err(Error {
                 message: format!("the change was undone, because {}", error.message),
                 ..error
@@ -141,17 +149,27 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     unit.systemctl("enable")?;
     // A socket whose file has changed does not listen until it is restarted. Running jobs are not affected.
     call("systemctl", &["restart", SOCKET_UNIT])?;
-    let is_demoted = |it: &Capability| {
-        is_converted
-            && it.user.is_none()
-            && !matches!(it.action, Action::Builtin(_) | Action::Port(_) | Action::Probe(_))
-    };
-    let demoted = present.into_iter().filter(is_demoted).map(|it| it.name).collect();
+    let demoted = present.into_iter().filter(|it| is_converted && runs_as_agent(it));
     Ok(Managed {
         user: user.clone(),
-        demoted,
+        demoted: demoted.map(|it| it.name).collect(),
         agent,
     })
+}
+
+/// Whether the entry's rights are those of the agent's user.
+fn runs_as_agent(entry: &Capability) -> bool {
+    entry.user.is_none()
+        && !matches!(
+            entry.action,
+            Action::Builtin(_) | Action::Port(_) | Action::Probe(_)
+        )
+}
+
+/// Looks for the link, because `systemctl is-enabled` also succeeds for release 0.4.0's socket, which has none.
+fn is_socket_enabled(unit: &Unit) -> bool {
+    let wants = Path::new(UNITS).join(format!("{}.service.wants", unit.name));
+    wants.join(SOCKET_UNIT).is_symlink()
 }
 
 fn settings_for(data: &DataDir, unit: &Unit) -> Result<Settings> {
@@ -335,9 +353,11 @@ fn offered_files(offered: &Offered, present: &[Capability]) -> Result<Vec<(PathB
 
 fn unit_files(program: &Path, unit: &Unit) -> Vec<(PathBuf, String)> {
     let (user, program) = (&unit.name, systemd_quote(program.as_os_str()));
+    // The agent's unit starts the socket only through the link of `[Install]`, so `systemctl disable` lasts.
     let socket = format!(
         "[Unit]\nDescription=Palyra root runner\n\n[Socket]\nListenStream={SOCKET}\nSocketMode=0660\n\
-         SocketGroup={user}\nAccept=yes\nMaxConnections=512\nTriggerLimitBurst=0\n"
+         SocketGroup={user}\nAccept=yes\nMaxConnections=512\nTriggerLimitBurst=0\n\n\
+         [Install]\nWantedBy={user}.service\n"
     );
     // A shutdown signals only the runner, and waits for a package manager. The log levels keep systemd from logging
     // each run of a check.
@@ -347,7 +367,7 @@ fn unit_files(program: &Path, unit: &Unit) -> Vec<(PathBuf, String)> {
          KillMode=mixed\nOOMPolicy=continue\nTimeoutStopSec=25min\nSyslogLevel=notice\nLogLevelMax=notice\n"
     );
     let agent = format!(
-        "[Unit]\nWants={SOCKET_UNIT}\nAfter={SOCKET_UNIT}\n\n\
+        "[Unit]\nAfter={SOCKET_UNIT}\n\n\
          [Service]\nUser={user}\nGroup={user}\nCapabilityBoundingSet=\nNoNewPrivileges=yes\n"
     );
     let dir = Path::new(UNITS);
