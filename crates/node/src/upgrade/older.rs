@@ -3,7 +3,7 @@
 //! Agents reject unknown keys, and only the older program knows its own. No release has a command that just checks a
 //! data directory, but `start` validates all files before it finds that a directory has no identity.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -64,8 +64,7 @@ pub(crate) async fn check_boot(data: &DataDir, options: &Options) -> Result<(), 
 }
 
 async fn check_files(program: &Path, data: &DataDir, options: &Options) -> Result<(), String> {
-    let scratch = data.dir().join(SCRATCH);
-    let _ = std::fs::remove_dir_all(&scratch);
+    let scratch = prepare_scratch(data)?;
     let mut command = tokio::process::Command::new(program);
     command
         .args(["node", "start", "--data-dir"])
@@ -75,7 +74,6 @@ async fn check_files(program: &Path, data: &DataDir, options: &Options) -> Resul
         .env_remove(launcher::VARIABLE)
         .stdin(Stdio::null())
         .kill_on_drop(true);
-    mirror(data, &scratch).map_err(|error| format!("its check could not be prepared: {error}"))?;
     let output = tokio::time::timeout(PATIENCE, command.output()).await;
     let _ = std::fs::remove_dir_all(&scratch);
     match output {
@@ -85,10 +83,27 @@ async fn check_files(program: &Path, data: &DataDir, options: &Options) -> Resul
                 .lines()
                 .find(|line| line.starts_with("error"))
                 .unwrap_or(message.trim());
-            Err(cause.replace(&format!("/{SCRATCH}"), ""))
+            Err(cause.replace(&*scratch.to_string_lossy(), &data.dir().to_string_lossy()))
         }
         _ => Ok(()),
     }
+}
+
+/// Returns a new [`mirror`]. If the disk has no room for it, it is in memory, so that the machine can still reboot.
+fn prepare_scratch(data: &DataDir) -> Result<PathBuf, String> {
+    let on_disk = data.dir().join(SCRATCH);
+    let _ = std::fs::remove_dir_all(&on_disk);
+    let Err(error) = mirror(data, &on_disk) else {
+        return Ok(on_disk);
+    };
+    let _ = std::fs::remove_dir_all(&on_disk);
+    let memory = Path::new("/dev/shm");
+    let in_memory = memory.join(format!("palyra-{}", palyra_client::new_ulid()));
+    if memory.is_dir() && mirror(data, &in_memory).is_ok() {
+        return Ok(in_memory);
+    }
+    let _ = std::fs::remove_dir_all(&in_memory);
+    Err(format!("its check could not be prepared: {error}"))
 }
 
 /// Creates a data directory without an identity or upgrades, which links to `node.toml` and the owner's other files.
@@ -103,4 +118,23 @@ fn mirror(data: &DataDir, scratch: &Path) -> Result<(), Box<dyn std::error::Erro
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use super::*;
+    use crate::base::small_disk::SmallDisk;
+
+    #[test]
+    fn check_before_a_reboot_needs_no_free_space() {
+        let Some(disk) = SmallDisk::mount() else { return };
+        let data = DataDir::create(&disk.path().join("node")).unwrap();
+        std::fs::write(data.dir().join("node.toml"), "name = 'till'").unwrap();
+        disk.fill();
+        let scratch = prepare_scratch(&data).unwrap();
+        let config = DataDir::open(&scratch).unwrap().config();
+        std::fs::remove_dir_all(scratch).unwrap();
+        assert_eq!(config.unwrap().name.unwrap(), "till");
+    }
 }
