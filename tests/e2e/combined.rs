@@ -8,6 +8,7 @@ mod order;
 mod params;
 mod rights;
 mod trials;
+mod working;
 
 use std::ops::Deref;
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use palyra_tests::lab::wait_for;
 use palyra_tests::shifted::{DAY, ShiftedLab};
 
+use crate::bundle_kit::Author;
 use crate::disks::Disk;
 use crate::self_check::{damage_cold_records, store_cold_records};
 
@@ -48,7 +49,11 @@ fn matches(pattern: &str, line: &str) -> bool {
     (0..=line.len()).any(|start| line.get(start..).is_some_and(|end| matches(rest, end)))
 }
 
-/// A healthy cluster of three replicas with a node and a backup schedule.
+/// The entries of the bundle `app`. Its check fails while the node's data directory has the file `broken`.
+const APP: &str =
+    "[trial]\ncheck = 'up'\nhealthy_for = '0s'\n[[check]]\nname = 'up'\nprogram = './check'\nevery = '5s'\n";
+
+/// A healthy cluster of three replicas with a node, a deployment and a backup schedule.
 struct Healthy {
     /// Declared first, because a replica cannot be killed while it waits for a frozen disk.
     disk: Option<Disk>,
@@ -58,7 +63,18 @@ struct Healthy {
 impl Healthy {
     fn start() -> Healthy {
         let mut lab = ShiftedLab::with_settings(3, "timers.self_check = '1s'");
-        lab.add_node("n1");
+        let author = Author::new();
+        std::fs::write(lab.path().join("keys.toml"), author.trust(&["app"])).unwrap();
+        lab.pair("n1", "node run --trusted-keys keys.toml --allow-writable-keys");
+        lab.await_job_on("n1");
+        let bundle = author.pack(
+            "app",
+            "1",
+            APP,
+            &[("check", b"#!/bin/sh\n[ ! -e broken ] || exit 2\n")],
+        );
+        lab.ok(format!("bundle push {bundle}"));
+        lab.ok("deployment set app --bundle app@1 --all --yes");
         lab.ok("vault kek export --out kek.key");
         lab.sh("mkdir backups").ok();
         lab.ok("backup schedule --every 1m --to \"$PWD/backups\"");
@@ -71,7 +87,7 @@ impl Healthy {
             true => format!("curl -s http://127.0.0.1:{}{report}", self.lab.port(1, 5)),
             false => self.lab.shifted(format!("palyra {report} --timeout 5s")),
         };
-        let verdict = if report == "backup status" {
+        let verdict = if ["backup status", "deployment wait app"].contains(&report) {
             "echo exit $code"
         } else {
             ""
@@ -166,6 +182,8 @@ faults! {
     replica_killed: always(|cluster| cluster.lab.kill(3));
     quorum_lost: always(|cluster| cluster.lab.lose(&[2, 3]));
     node_killed: always(|cluster| cluster.lab.stop("n1"));
+    application_broken: run("touch n1/broken");
+    bundle_deleted: run("palyra deployment pause app; rm -r n1/bundles/app");
     key_deleted: run("rm r1/kek.key");
     store_lost: run("rm -r backups; touch backups");
     backup_damaged: run("for file in backups/*; do echo damage | dd of=$file bs=1 seek=9000 conv=notrunc; done");
@@ -282,9 +300,14 @@ fn every_row_names_a_fault_or_a_test_that_exists() {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     let has_test = |name: &str| {
         let mut grep = std::process::Command::new("grep");
-        grep.args(["-rq", "--include=*.rs", &format!("fn {name}(")])
-            .arg(tests.join("..").join("crates"))
-            .arg(tests);
+        grep.args([
+            "-rq",
+            "--include=*.rs",
+            "--include=*.sh",
+            &format!("\\(fn \\|^\\){name}("),
+        ])
+        .arg(tests.join("..").join("crates"))
+        .arg(tests);
         grep.status().unwrap().success()
     };
     for row in rows() {
