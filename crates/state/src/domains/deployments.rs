@@ -73,11 +73,16 @@ impl Spec {
     /// The settings of a node with these operator labels: those of all nodes, then by label, then by node.
     #[must_use]
     pub fn settings_of(&self, device_id: Id, labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-        let by_label = |it: &&Override| it.device_id.is_none() && vault::has_all(labels, &it.labels);
-        let own = self.overrides.iter().filter(|it| it.device_id == Some(device_id));
-        let layers = self.overrides.iter().filter(by_label).chain(own);
+        let by_label = self
+            .overrides
+            .iter()
+            .filter(|layer| layer.device_id.is_none() && vault::has_all(labels, &layer.labels));
+        let by_node = self
+            .overrides
+            .iter()
+            .filter(|layer| layer.device_id == Some(device_id));
         let mut settings = self.settings.clone();
-        settings.extend(layers.flat_map(|it| it.settings.clone()));
+        settings.extend(by_label.chain(by_node).flat_map(|layer| layer.settings.clone()));
         settings
     }
 
@@ -279,12 +284,15 @@ pub fn revisions(r: &dyn Read, name: &str) -> Vec<Revision> {
 
 /// The name of a deployment whose latest or last completed revision has this version.
 pub(crate) fn user_of(r: &dyn Read, bundle: &str, version: &str) -> Option<Deployment> {
-    let has_version =
-        |it: &Deployment, number| revision(r, &it.name, number).is_some_and(|it| it.spec.version == version);
-    let needs = |it: &Deployment| {
-        it.bundle == bundle && (has_version(it, it.latest) || has_version(it, it.completed))
-    };
-    all(r).into_iter().find(needs)
+    let mut of_bundle = all(r)
+        .into_iter()
+        .filter(|deployment| deployment.bundle == bundle);
+    of_bundle.find(|deployment| {
+        [deployment.latest, deployment.completed]
+            .into_iter()
+            .filter_map(|number| revision(r, &deployment.name, number))
+            .any(|revision| revision.spec.version == version)
+    })
 }
 
 /// The revision that a rollout belongs to, if it is still stored.

@@ -40,7 +40,7 @@ pub(crate) use progress::{expire_for, on_allowed, pause_for};
 pub use prune::next_to_prune;
 pub use release::{Readiness, readiness};
 pub(crate) use rules::{apply, stop_for};
-pub use standing::{Finding, NEVER, Repair, Standing};
+pub use standing::{Finding, NEVER, Repair, RevisionLink};
 pub(crate) use standing::{hold, resume_standing, retry_standing, start_standing};
 pub use store::{
     all, batch, by_id_prefix, by_name, input, lacks_only_absent_nodes, next_due, open, output, queued,
@@ -198,7 +198,7 @@ pub struct Rollout {
     pub previous: Option<Id>,
     /// Set if the rollout belongs to a revision of a deployment.
     #[prost(message, optional, boxed, tag = "48")]
-    pub standing: Option<Box<Standing>>,
+    pub standing: Option<Box<RevisionLink>>,
     /// See [`Selection::teams`].
     #[prost(message, optional, tag = "70")]
     pub teams: Option<crate::teams::Teams>,

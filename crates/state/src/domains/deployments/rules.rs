@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 
-use super::{Action, Deployment, Pinned, Revision, Set, Spec, all, deployment, limits, revision};
+use super::{Action, Deployment, Pinned, Revision, Set, Spec, all, limits, revision};
 use crate::access::Owner;
 use crate::actor::Actor;
 use crate::bundles::{self, Content, INSTALL};
@@ -13,7 +13,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::rights::{self, Kind};
-use crate::rollouts::{self, Rollout, Selection, Standing, Start, State};
+use crate::rollouts::{self, RevisionLink, Rollout, Selection, Start, State};
 use crate::tables::{DEPLOYMENTS, REVISIONS, Text};
 use crate::txn::Txn;
 use crate::{access, check, ownership, shares, vault};
@@ -21,16 +21,18 @@ use crate::{access, check, ownership, shares, vault};
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
         Action::Set(command) => set(txn, command),
-        Action::Pause(it) => pause(txn, find(txn, &it.name, &it.reason)?, &it.reason),
-        Action::Resume(it) => {
-            let found = find(txn, &it.name, &it.reason)?;
-            resume(txn, found, &it.reason, it.policy_decision.as_deref())
+        Action::Pause(command) => pause(txn, find(txn, &command.name, &command.reason)?, &command.reason),
+        Action::Resume(command) => {
+            let found = find(txn, &command.name, &command.reason)?;
+            resume(txn, found, &command.reason, command.policy_decision.as_deref())
         }
-        Action::Retry(it) => {
-            let found = find(txn, &it.name, &it.reason)?;
-            retry(txn, &found, &it.reason, it.policy_decision.as_deref())
+        Action::Retry(command) => {
+            let found = find(txn, &command.name, &command.reason)?;
+            retry(txn, &found, &command.reason, command.policy_decision.as_deref())
         }
-        Action::Remove(it) => find(txn, &it.name, &it.reason).map(|found| remove(txn, &found, &it.reason)),
+        Action::Remove(command) => {
+            find(txn, &command.name, &command.reason).map(|found| remove(txn, &found, &command.reason))
+        }
     }?;
     let count = u32::from(txn.has_news());
     Ok(Reply::Counted(Counted { count }))
@@ -38,7 +40,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
 
 fn find(r: &dyn Read, name: &str, reason: &str) -> Result<Deployment, Reject> {
     check::text("the reason", reason, REASON_MAX)?;
-    deployment(r, name).ok_or_else(|| Reject::new(Code::NoSuchDeployment, [&check::quoted(name)]))
+    super::deployment(r, name).ok_or_else(|| Reject::new(Code::NoSuchDeployment, [&check::quoted(name)]))
 }
 
 fn caller(txn: &Txn<'_>) -> Result<Principal, Reject> {
@@ -46,28 +48,33 @@ fn caller(txn: &Txn<'_>) -> Result<Principal, Reject> {
 }
 
 fn content(r: &dyn Read, spec: &Spec) -> Result<Content, Reject> {
-    let found = bundles::bundle(r, &spec.bundle, &spec.version).map(|it| it.content);
+    let found = bundles::bundle(r, &spec.bundle, &spec.version).map(|bundle| bundle.content);
     found.ok_or_else(|| Reject::new(Code::NoSuchBundle, [&check::quoted(&spec.label())]))
 }
 
 /// The current versions of the secrets that the bundle's services use. A deployment of teams gets only theirs.
 #[must_use]
 pub fn pins(r: &dyn Read, spec: &Spec, content: &Content) -> Vec<Pinned> {
-    let pin = |it: vault::Secret| {
-        let (scope, set_at) = it
-            .live()
-            .map(|live| (live.binding.service.clone(), live.set_at))?;
-        let scope = scope.filter(|scope| spec.teams.as_ref().is_none_or(|it| it.has(&scope.team)))?;
-        content.secrets.contains(&scope.credential).then_some(Pinned {
-            name: it.name,
-            serial: it.serial,
-            version: it.current,
-            scope,
-            set_at,
-        })
-    };
     let secrets = vault::secrets_of_bundle(r, &content.name).into_iter();
-    secrets.filter_map(pin).collect()
+    secrets.filter_map(|secret| pin(secret, spec, content)).collect()
+}
+
+/// The secret's current version, if the deployment delivers it.
+fn pin(secret: vault::Secret, spec: &Spec, content: &Content) -> Option<Pinned> {
+    let live = secret.live()?;
+    let set_at = live.set_at;
+    let scope = live.binding.service.clone()?;
+    let is_of_team = spec.teams.as_ref().is_none_or(|teams| teams.has(&scope.team));
+    if !is_of_team || !content.secrets.contains(&scope.credential) {
+        return None;
+    }
+    Some(Pinned {
+        name: secret.name,
+        serial: secret.serial,
+        version: secret.current,
+        scope,
+        set_at,
+    })
 }
 
 fn validate(
@@ -77,7 +84,8 @@ fn validate(
 ) -> Result<(), Reject> {
     check::text("the reason", reason, REASON_MAX)?;
     if !check::is_short_name(name) || name.len() > limits::NAME {
-        let (name, most) = (check::quoted(name), limits::NAME);
+        let name = check::quoted(name);
+        let most = limits::NAME;
         let cause = format_args!("{name} is not up to {most} lower-case letters, digits, '.', '_' and '-'");
         return Err(check::invalid("the name", &cause));
     } else if [bundles::AGENT, palyra_types::names::KEYS].contains(&spec.bundle.as_str()) {
@@ -112,47 +120,61 @@ impl Deployment {
 
 fn set(txn: &mut Txn<'_>, command: &Set) -> Result<(), Reject> {
     validate(command)?;
-    let (name, spec) = (&command.name, &command.spec);
-    let it = deployment(txn, name).unwrap_or_else(|| Deployment {
+    let name = &command.name;
+    let spec = &command.spec;
+    let deployment = super::deployment(txn, name).unwrap_or_else(|| Deployment {
         name: name.clone(),
         bundle: spec.bundle.clone(),
         teams: spec.teams.clone(),
         ..Deployment::default()
     });
-    if it.teams != spec.teams {
-        let teams = it
+    if deployment.teams != spec.teams {
+        let teams = deployment
             .teams
-            .map_or("the whole fleet".to_owned(), |it| format!("the teams {it}"));
+            .map_or("the whole fleet".to_owned(), |teams| format!("the teams {teams}"));
         return Err(Reject::new(Code::TeamsFixed, [name, &teams]));
     }
     if !bundles::is_visible(txn, spec.teams.as_ref(), &spec.bundle) {
-        let [of, own] = [bundles::teams(txn, &spec.bundle), it.teams].map(Option::unwrap_or_default);
+        let [of, own] = [bundles::teams(txn, &spec.bundle), deployment.teams].map(Option::unwrap_or_default);
         let cause = format!("it belongs to {of}, so {own} could not see it");
         return Err(check::invalid("the bundle", &cause));
     }
-    if it.bundle != spec.bundle {
-        return Err(Reject::new(Code::DeploymentOfOtherBundle, [name, &it.bundle]));
+    if deployment.bundle != spec.bundle {
+        return Err(Reject::new(
+            Code::DeploymentOfOtherBundle,
+            [name, &deployment.bundle],
+        ));
     }
-    if it.is_as(txn, spec) {
+    if deployment.is_as(txn, spec) {
         return Ok(());
-    } else if command.expected.is_some_and(|expected| expected != it.latest) {
-        return Err(Reject::new(Code::DeploymentChanged, [name, &it.latest]));
+    } else if command
+        .expected
+        .is_some_and(|expected| expected != deployment.latest)
+    {
+        return Err(Reject::new(Code::DeploymentChanged, [name, &deployment.latest]));
     }
     // The next author keeps the settings that they leave out, and would install them with their own rights.
     let decision = command.policy_decision.as_deref();
     policy::check_continuation(txn, decision, format_args!("change deployment {name}"))?;
-    revise_as_caller(txn, it, spec, &command.reason)
+    revise_as_caller(txn, deployment, spec, &command.reason)
 }
 
-fn revise_as_caller(txn: &mut Txn<'_>, it: Deployment, spec: &Spec, reason: &str) -> Result<(), Reject> {
-    let (author, mut others) = (caller(txn)?, all(txn));
-    others.retain(|other| other.name != it.name);
+fn revise_as_caller(
+    txn: &mut Txn<'_>,
+    deployment: Deployment,
+    spec: &Spec,
+    reason: &str,
+) -> Result<(), Reject> {
+    let author = caller(txn)?;
+    let mut others = all(txn);
+    others.retain(|other| other.name != deployment.name);
     let own = others.iter().filter(|other| other.operator == author.operator);
     // A superseded rollout stays open until its running jobs end.
-    let is_ending = |it: &&Rollout| {
-        it.standing.is_some() && it.state() == State::Stopping && it.owner.operator == author.operator
-    };
-    let ending = rollouts::open(txn).iter().filter(is_ending).count();
+    let ending = rollouts::open(txn)
+        .iter()
+        .filter(|rollout| rollout.standing.is_some() && rollout.state() == State::Stopping)
+        .filter(|rollout| rollout.owner.operator == author.operator)
+        .count();
     if others.len() >= limits::DEPLOYMENTS {
         return Err(Reject::new(
             Code::TooManyDeployments,
@@ -165,20 +187,22 @@ fn revise_as_caller(txn: &mut Txn<'_>, it: Deployment, spec: &Spec, reason: &str
         ));
     }
     shares::charge_job(txn)?;
-    let pause = it.paused.clone();
-    revise(txn, it, spec, author, reason, &pause)
+    let pause = deployment.paused.clone();
+    revise(txn, deployment, spec, author, reason, &pause)
 }
 
 /// Adds a revision, which supersedes the latest one unless that is complete.
 fn revise(
     txn: &mut Txn<'_>,
-    mut it: Deployment,
+    mut deployment: Deployment,
     spec: &Spec,
     author: Principal,
     reason: &str,
     pause: &str,
 ) -> Result<(), Reject> {
-    let (content, name, number) = (content(txn, spec)?, it.name.clone(), it.latest + 1);
+    let content = content(txn, spec)?;
+    let name = deployment.name.clone();
+    let number = deployment.latest + 1;
     let new = Revision {
         number,
         spec: spec.clone(),
@@ -198,32 +222,34 @@ fn revise(
         ("reason", reason.to_owned()),
     ];
     txn.emit("deployment.revised", &name, detail);
-    if it.latest != it.completed {
+    if deployment.latest != deployment.completed {
         rollouts::expire_for(
             txn,
-            it.latest_rollout,
+            deployment.latest_rollout,
             &format!("revision {number} has superseded it"),
         );
     }
     if let Some(oldest) = number
         .checked_sub(limits::REVISIONS)
-        .filter(|oldest| *oldest != it.completed)
+        .filter(|oldest| *oldest != deployment.completed)
     {
         txn.delete(&REVISIONS, (Text(&name), oldest));
     }
-    (it.latest, it.latest_rollout) = (number, new.rollout_id);
-    (it.selector, it.operator) = (spec.selector.clone(), new.author.operator.clone());
-    txn.put(&DEPLOYMENTS, name.as_str(), &it);
+    deployment.latest = number;
+    deployment.latest_rollout = new.rollout_id;
+    deployment.selector.clone_from(&spec.selector);
+    deployment.operator.clone_from(&new.author.operator);
+    txn.put(&DEPLOYMENTS, name.as_str(), &deployment);
     txn.put(&REVISIONS, (Text(&name), number), &new);
     let start = Start {
         rollout_id: new.rollout_id,
         name: format!("{name}-r{number}"),
         ..spec.start(&content)
     };
-    let of = Standing {
+    let of = RevisionLink {
         deployment: name,
         revision: number,
-        ..Standing::default()
+        ..RevisionLink::default()
     };
     rollouts::start_standing(txn, &start, new.author, of, pause)
 }
@@ -249,19 +275,22 @@ impl Spec {
 }
 
 /// Makes a revision the last completed one, and ends the rollout of the one before it.
-pub(crate) fn on_complete(txn: &mut Txn<'_>, of: &Standing, rollout_id: Id) {
-    let (name, number) = (of.deployment.as_str(), of.revision);
-    let Some((mut it, mut done)) = deployment(txn, name).zip(revision(txn, name, number)) else {
+pub(crate) fn on_complete(txn: &mut Txn<'_>, of: &RevisionLink, rollout_id: Id) {
+    let name = of.deployment.as_str();
+    let number = of.revision;
+    let Some((mut deployment, mut done)) = super::deployment(txn, name).zip(revision(txn, name, number))
+    else {
         return;
     };
-    if let Some(earlier) = it.completed_rollout.replace(rollout_id) {
+    if let Some(earlier) = deployment.completed_rollout.replace(rollout_id) {
         rollouts::expire_for(txn, earlier, &format!("revision {number} is complete"));
-        if it.completed + limits::REVISIONS <= it.latest {
-            txn.delete(&REVISIONS, (Text(name), it.completed));
+        if deployment.completed + limits::REVISIONS <= deployment.latest {
+            txn.delete(&REVISIONS, (Text(name), deployment.completed));
         }
     }
-    (it.completed, done.completed_at) = (number, txn.now);
-    txn.put(&DEPLOYMENTS, name, &it);
+    deployment.completed = number;
+    done.completed_at = txn.now;
+    txn.put(&DEPLOYMENTS, name, &deployment);
     txn.put(&REVISIONS, (Text(name), number), &done);
     let detail = [
         ("deployment", name.to_owned()),
@@ -274,8 +303,15 @@ pub(crate) fn on_complete(txn: &mut Txn<'_>, of: &Standing, rollout_id: Id) {
 /// Gives each deployment of the bundle a revision with the current secrets. It has the author and the pause of the
 /// revision before it, so a rotation neither lends an admin's rights to a change, nor sets a failed one in motion.
 pub(crate) fn on_secret_changed(txn: &mut Txn<'_>, bundle: &str, secret: &str) -> Result<(), Reject> {
-    for it in all(txn).into_iter().filter(|it| it.bundle == bundle) {
-        let Some((rollout, old)) = it.active(txn).zip(revision(txn, &it.name, it.latest)) else {
+    for deployment in all(txn)
+        .into_iter()
+        .filter(|deployment| deployment.bundle == bundle)
+    {
+        let Some((rollout, old)) =
+            deployment
+                .active(txn)
+                .zip(revision(txn, &deployment.name, deployment.latest))
+        else {
             continue;
         };
         if old.secrets == pins(txn, &old.spec, &content(txn, &old.spec)?) {
@@ -283,8 +319,10 @@ pub(crate) fn on_secret_changed(txn: &mut Txn<'_>, bundle: &str, secret: &str) -
         }
         let reason = format!("{} changed the secret {secret}", caller(txn)?);
         // If the spec has passed its waves before, the secret has caused the failures, and this may be the correction.
-        let is_proved = || revision(txn, &it.name, it.completed).is_some_and(|done| done.spec == old.spec);
-        let is_corrected = it.paused.is_empty() && rollout.new_failures() > 0 && is_proved();
+        let is_proved = || {
+            revision(txn, &deployment.name, deployment.completed).is_some_and(|done| done.spec == old.spec)
+        };
+        let is_corrected = deployment.paused.is_empty() && rollout.new_failures() > 0 && is_proved();
         let pause = if rollout.awaits_nodes || is_corrected {
             ""
         } else {
@@ -296,119 +334,163 @@ pub(crate) fn on_secret_changed(txn: &mut Txn<'_>, bundle: &str, secret: &str) -
         };
         txn.nested(&author, |txn| {
             rights::act_for(txn, Kind::Rollout, rollout.id);
-            revise(txn, it, &old.spec, rollout.principal(txn), &reason, pause)
+            revise(txn, deployment, &old.spec, rollout.principal(txn), &reason, pause)
         })?;
     }
     Ok(())
 }
 
-fn pause(txn: &mut Txn<'_>, it: Deployment, reason: &str) -> Result<(), Reject> {
+fn pause(txn: &mut Txn<'_>, deployment: Deployment, reason: &str) -> Result<(), Reject> {
     let colon = if reason.is_empty() { "" } else { ": " };
-    hold(txn, it, &format!("paused by {}{colon}{reason}", caller(txn)?))
+    hold(
+        txn,
+        deployment,
+        &format!("paused by {}{colon}{reason}", caller(txn)?),
+    )
 }
 
-fn hold(txn: &mut Txn<'_>, mut it: Deployment, reason: &str) -> Result<(), Reject> {
-    if !it.paused.is_empty() {
+fn hold(txn: &mut Txn<'_>, mut deployment: Deployment, reason: &str) -> Result<(), Reject> {
+    if !deployment.paused.is_empty() {
         return Ok(());
     }
-    reason.clone_into(&mut it.paused);
-    txn.put(&DEPLOYMENTS, it.name.as_str(), &it);
-    txn.emit("deployment.paused", &it.name, [("reason", reason.to_owned())]);
-    let open = it.rollouts(txn);
+    reason.clone_into(&mut deployment.paused);
+    txn.put(&DEPLOYMENTS, deployment.name.as_str(), &deployment);
+    txn.emit(
+        "deployment.paused",
+        &deployment.name,
+        [("reason", reason.to_owned())],
+    );
+    let open = deployment.rollouts(txn);
     open.iter()
-        .try_for_each(|it| rollouts::hold(txn, it.id, reason).map(drop))
+        .try_for_each(|rollout| rollouts::hold(txn, rollout.id, reason).map(drop))
 }
 
 /// The rollouts that the caller may set in motion. Each uses the rights of its author, so another person's earlier
 /// revision is left as it is.
 fn own_rollouts(
     txn: &Txn<'_>,
-    it: &Deployment,
+    deployment: &Deployment,
     decision: Option<&PolicyDecision>,
 ) -> Result<Vec<Rollout>, Reject> {
     let caller = caller(txn)?;
-    let is_own = |it: &Rollout| Owner::of(&it.owner, it.created_at).yields_to(txn, &caller, true);
-    if let Some(latest) = it.active(txn).filter(|it| !is_own(it)) {
-        return Err(Reject::new(Code::DeploymentForeign, [&it.name, &latest.owner]));
+    if let Some(latest) = deployment
+        .active(txn)
+        .filter(|rollout| !may_continue(txn, &caller, rollout))
+    {
+        return Err(Reject::new(
+            Code::DeploymentForeign,
+            [&deployment.name, &latest.owner],
+        ));
     }
-    policy::check_continuation(txn, decision, format_args!("continue deployment {}", it.name))?;
-    Ok(it.rollouts(txn).into_iter().filter(is_own).collect())
+    policy::check_continuation(
+        txn,
+        decision,
+        format_args!("continue deployment {}", deployment.name),
+    )?;
+    Ok(deployment
+        .rollouts(txn)
+        .into_iter()
+        .filter(|rollout| may_continue(txn, &caller, rollout))
+        .collect())
+}
+
+fn may_continue(txn: &Txn<'_>, caller: &Principal, rollout: &Rollout) -> bool {
+    Owner::of(&rollout.owner, rollout.created_at).yields_to(txn, caller, true)
 }
 
 fn resume(
     txn: &mut Txn<'_>,
-    mut it: Deployment,
+    mut deployment: Deployment,
     reason: &str,
     decision: Option<&PolicyDecision>,
 ) -> Result<(), Reject> {
-    let mut waiting = own_rollouts(txn, &it, decision)?;
-    let was_paused = !std::mem::take(&mut it.paused).is_empty();
-    let outdated = (it.completed_rollout).filter(|id| it.is_restored && *id != it.latest_rollout);
+    let mut waiting = own_rollouts(txn, &deployment, decision)?;
+    let was_paused = !std::mem::take(&mut deployment.paused).is_empty();
+    let outdated = (deployment.completed_rollout)
+        .filter(|id| deployment.is_restored && *id != deployment.latest_rollout);
     if was_paused {
-        it.is_restored = false;
-        txn.put(&DEPLOYMENTS, it.name.as_str(), &it);
+        deployment.is_restored = false;
+        txn.put(&DEPLOYMENTS, deployment.name.as_str(), &deployment);
     }
     // The backup's revision would take newer machines for altered ones, and set them back while they await their wave.
     if let Some(id) = outdated {
         rollouts::expire_for(txn, id, "machines may have got newer revisions since the backup");
-        waiting.retain(|it| it.id != id);
+        waiting.retain(|rollout| rollout.id != id);
     }
-    waiting.retain(|it| !it.reason.is_empty());
+    waiting.retain(|rollout| !rollout.reason.is_empty());
     for rollout in &waiting {
         rollouts::resume_standing(txn, rollout.id, reason)?;
     }
     if was_paused || !waiting.is_empty() {
-        txn.emit("deployment.resumed", &it.name, [("reason", reason.to_owned())]);
+        txn.emit(
+            "deployment.resumed",
+            &deployment.name,
+            [("reason", reason.to_owned())],
+        );
     }
     // A resume may have completed the latest revision.
-    let it = find(txn, &it.name, reason)?;
-    match revision(txn, &it.name, it.latest).filter(|_| it.active(txn).is_none()) {
-        Some(stopped) => revise_as_caller(txn, it, &stopped.spec, reason),
+    let deployment = find(txn, &deployment.name, reason)?;
+    match revision(txn, &deployment.name, deployment.latest).filter(|_| deployment.active(txn).is_none()) {
+        Some(stopped) => revise_as_caller(txn, deployment, &stopped.spec, reason),
         None => Ok(()),
     }
 }
 
 fn retry(
     txn: &mut Txn<'_>,
-    it: &Deployment,
+    deployment: &Deployment,
     reason: &str,
     decision: Option<&PolicyDecision>,
 ) -> Result<(), Reject> {
-    let open = own_rollouts(txn, it, decision)?;
-    if !it.paused.is_empty() || it.active(txn).is_none() {
-        let state = if it.paused.is_empty() { "stopped" } else { "paused" };
-        return Err(Reject::new(Code::DeploymentHalted, [&it.name, &state]));
+    let open = own_rollouts(txn, deployment, decision)?;
+    if !deployment.paused.is_empty() || deployment.active(txn).is_none() {
+        let state = if deployment.paused.is_empty() {
+            "stopped"
+        } else {
+            "paused"
+        };
+        return Err(Reject::new(Code::DeploymentHalted, [&deployment.name, &state]));
     }
-    txn.emit("deployment.retried", &it.name, [("reason", reason.to_owned())]);
+    txn.emit(
+        "deployment.retried",
+        &deployment.name,
+        [("reason", reason.to_owned())],
+    );
     open.iter()
-        .try_for_each(|it| rollouts::retry_standing(txn, it.id, reason).map(drop))
+        .try_for_each(|rollout| rollouts::retry_standing(txn, rollout.id, reason).map(drop))
 }
 
-fn remove(txn: &mut Txn<'_>, it: &Deployment, reason: &str) {
-    for rollout in it.rollouts(txn) {
+fn remove(txn: &mut Txn<'_>, deployment: &Deployment, reason: &str) {
+    for rollout in deployment.rollouts(txn) {
         rollouts::expire_for(txn, rollout.id, "its deployment was removed");
     }
-    for number in (it.latest.saturating_sub(limits::REVISIONS)..=it.latest).chain([it.completed]) {
-        txn.delete(&REVISIONS, (Text(&it.name), number));
+    for number in (deployment.latest.saturating_sub(limits::REVISIONS)..=deployment.latest)
+        .chain([deployment.completed])
+    {
+        txn.delete(&REVISIONS, (Text(&deployment.name), number));
     }
-    txn.delete(&DEPLOYMENTS, it.name.as_str());
-    ownership::release(txn, ownership::Kind::Deployment, &it.name);
-    txn.emit("deployment.removed", &it.name, [("reason", reason.to_owned())]);
+    txn.delete(&DEPLOYMENTS, deployment.name.as_str());
+    ownership::release(txn, ownership::Kind::Deployment, &deployment.name);
+    txn.emit(
+        "deployment.removed",
+        &deployment.name,
+        [("reason", reason.to_owned())],
+    );
 }
 
 /// Pauses every deployment, because machines may have got newer revisions since the backup.
 pub(super) fn on_restore(txn: &mut Txn<'_>, reason: &str) {
-    for mut it in all(txn) {
+    for mut deployment in all(txn) {
         // Deliberate bug for the fault harness: a restored deployment goes on, and downgrades machines.
         if palyra_fault::planted("deployment-restore-continues") {
-            let open = it.rollouts(txn);
+            let open = deployment.rollouts(txn);
             open.iter()
-                .for_each(|it| drop(rollouts::resume_standing(txn, it.id, "")));
+                .for_each(|rollout| drop(rollouts::resume_standing(txn, rollout.id, "")));
         } else {
-            it.is_restored = true;
-            txn.put(&DEPLOYMENTS, it.name.as_str(), &it);
+            deployment.is_restored = true;
+            txn.put(&DEPLOYMENTS, deployment.name.as_str(), &deployment);
             // Only a missing rollout could fail this.
-            let _ = hold(txn, it, reason);
+            let _ = hold(txn, deployment, reason);
         }
     }
 }

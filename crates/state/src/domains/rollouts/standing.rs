@@ -18,7 +18,7 @@ pub const NEVER: u64 = 221_845_392_000_000;
 
 /// Links a rollout to its revision.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Standing {
+pub struct RevisionLink {
     /// The deployment's name.
     #[prost(string, tag = "1")]
     pub deployment: String,
@@ -102,11 +102,12 @@ impl Rollout {
     }
 }
 
-pub(super) fn complete(txn: &mut Txn<'_>, it: &mut Rollout) {
-    (it.pace.waves, it.pace.max_failures) = (Vec::new(), None);
-    if let Some(of) = &mut it.standing {
+pub(super) fn complete(txn: &mut Txn<'_>, rollout: &mut Rollout) {
+    rollout.pace.waves.clear();
+    rollout.pace.max_failures = None;
+    if let Some(of) = &mut rollout.standing {
         of.is_complete = true;
-        crate::deployments::on_complete(txn, of, it.id);
+        crate::deployments::on_complete(txn, of, rollout.id);
     }
 }
 
@@ -115,14 +116,16 @@ pub(crate) fn start_standing(
     txn: &mut Txn<'_>,
     start: &Start,
     owner: Principal,
-    of: Standing,
+    of: RevisionLink,
     pause: &str,
 ) -> Result<(), Reject> {
-    let is_taken = store::by_name(txn, &start.name).is_some_and(|it| it.state().is_open());
-    let started = rules::start(txn, start, owner, |it| {
-        (it.standing, it.until_at, it.reason) = (Some(Box::new(of)), NEVER, pause.to_owned());
+    let is_taken = store::by_name(txn, &start.name).is_some_and(|rollout| rollout.state().is_open());
+    let started = rules::start(txn, start, owner, |rollout| {
+        rollout.standing = Some(Box::new(of));
+        rollout.until_at = NEVER;
+        pause.clone_into(&mut rollout.reason);
         if is_taken {
-            it.name = format!("{}-{}", it.name, it.number);
+            rollout.name = format!("{}-{}", rollout.name, rollout.number);
         }
     });
     started.map(drop)
@@ -130,43 +133,43 @@ pub(crate) fn start_standing(
 
 /// Pauses a rollout now, or as soon as it begins.
 pub(crate) fn hold(txn: &mut Txn<'_>, id: Id, reason: &str) -> Result<Reply, Reject> {
-    rules::change(txn, id, "", |txn, it, _| {
-        if it.state() < State::Running {
-            reason.clone_into(&mut it.reason);
+    rules::change(txn, id, "", |txn, rollout, _| {
+        if rollout.state() < State::Running {
+            reason.clone_into(&mut rollout.reason);
         }
-        progress::pause(txn, it, reason);
+        progress::pause(txn, rollout, reason);
         Ok(())
     })
 }
 
 /// Undoes [`hold`], and any other pause. The caller has checked the actor's rights.
 pub(crate) fn resume_standing(txn: &mut Txn<'_>, id: Id, reason: &str) -> Result<Reply, Reject> {
-    rules::change(txn, id, reason, |txn, it, reason| {
-        if it.state() < State::Running {
-            it.reason.clear();
+    rules::change(txn, id, reason, |txn, rollout, reason| {
+        if rollout.state() < State::Running {
+            rollout.reason.clear();
             return Ok(());
         }
-        rules::resume(txn, it, reason)
+        rules::resume(txn, rollout, reason)
     })
 }
 
 /// Gives every node its tries again. Before the rollout is complete, its failed targets go first.
 pub(crate) fn retry_standing(txn: &mut Txn<'_>, id: Id, reason: &str) -> Result<Reply, Reject> {
-    rules::change(txn, id, reason, |txn, it, reason| {
-        if let Some(of) = &mut it.standing {
+    rules::change(txn, id, reason, |txn, rollout, reason| {
+        if let Some(of) = &mut rollout.standing {
             of.retries += 1;
         }
-        if it.is_complete() || it.counts.retriable == 0 {
-            txn.emit("rollout.advanced", it.id, []);
+        if rollout.is_complete() || rollout.counts.retriable == 0 {
+            txn.emit("rollout.advanced", rollout.id, []);
             // A revision for a new secret has the pause of the one before it, but not its failures.
-            let is_held = it.state() == State::Paused && !it.is_complete() && !it.awaits_nodes;
+            let is_held = rollout.state() == State::Paused && !rollout.is_complete() && !rollout.awaits_nodes;
             return if is_held {
-                rules::resume(txn, it, reason)
+                rules::resume(txn, rollout, reason)
             } else {
                 Ok(())
             };
         }
-        rules::retry(txn, it, reason)
+        rules::retry(txn, rollout, reason)
     })
 }
 
@@ -176,17 +179,19 @@ pub(super) fn repair(txn: &mut Txn<'_>, command: &Repair) -> Result<Reply, Rejec
         command.findings.len(),
         limits::TARGET_BATCH,
     )?;
-    let (mut it, mut count, now) = (rules::find(txn, command.rollout_id)?, 0, txn.now);
-    let (stuck, is_running) = (
-        it.counts.stuck,
-        it.state() == State::Running && it.sweep.is_none(),
-    );
-    let Some(of) = it.standing.clone().filter(|_| is_running) else {
+    let mut rollout = rules::find(txn, command.rollout_id)?;
+    let mut count = 0;
+    let now = txn.now;
+    let stuck = rollout.counts.stuck;
+    let is_running = rollout.state() == State::Running && rollout.sweep.is_none();
+    let Some(of) = rollout.standing.clone().filter(|_| is_running) else {
         return Ok(Reply::Counted(Counted { count }));
     };
     for finding in &command.findings {
-        let is_same = |it: &Target| it.tries == finding.tries && it.state() > TargetState::Running;
-        let Some(before) = store::target(txn, it.id, finding.device_id).filter(is_same) else {
+        let stored = store::target(txn, rollout.id, finding.device_id);
+        let Some(before) =
+            stored.filter(|target| target.tries == finding.tries && target.state() > TargetState::Running)
+        else {
             continue;
         };
         let mut target = before.clone();
@@ -201,8 +206,9 @@ pub(super) fn repair(txn: &mut Txn<'_>, command: &Repair) -> Result<Reply, Rejec
             }
         }
         if target != before {
-            store::put_target(txn, &mut it, Some(&before), &target);
-            let (action, node) = (target.repair_action(), (target.device_id, target.name.as_str()));
+            store::put_target(txn, &mut rollout, Some(&before), &target);
+            let action = target.repair_action();
+            let node = (target.device_id, target.name.as_str());
             txn.emit_for_device(
                 action,
                 &of.deployment,
@@ -213,15 +219,15 @@ pub(super) fn repair(txn: &mut Txn<'_>, command: &Repair) -> Result<Reply, Rejec
         }
     }
     if count > 0 {
-        txn.emit("rollout.advanced", it.id, []);
-        if it.counts.stuck > stuck {
+        txn.emit("rollout.advanced", rollout.id, []);
+        if rollout.counts.stuck > stuck {
             let detail = [
                 ("deployment", of.deployment),
-                ("nodes", it.counts.stuck.to_string()),
+                ("nodes", rollout.counts.stuck.to_string()),
             ];
-            txn.emit("rollout.stuck", it.id, detail);
+            txn.emit("rollout.stuck", rollout.id, detail);
         }
-        save(txn, it);
+        save(txn, rollout);
     }
     Ok(Reply::Counted(Counted { count }))
 }

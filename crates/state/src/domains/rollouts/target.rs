@@ -149,7 +149,7 @@ pub struct Target {
     /// Whether a newer change has reached the node, so that this one must never run again.
     #[prost(bool, tag = "22")]
     pub is_superseded: bool,
-    /// For a deployment: a hash of the configuration that the last try was for, and of [`super::Standing::retries`].
+    /// For a deployment: a hash of the last try's configuration, and of [`super::RevisionLink::retries`].
     #[prost(fixed64, tag = "23")]
     pub aim: u64,
     /// For a deployment: the number of recent tries with that aim.
