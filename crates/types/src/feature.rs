@@ -131,6 +131,8 @@ features! {
     SkippedGenerations = 7,
     /// A replica can replace an unusable intermediate CA without waiting for an older one to be retired.
     SpareAuthorities = 7,
+    /// Nodes with a failing or stopped bundle are indexed and journaled, and a result may have a service's output.
+    BundleHealth = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

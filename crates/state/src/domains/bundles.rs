@@ -8,6 +8,7 @@
 pub(crate) mod hooks;
 mod invariants;
 mod rules;
+pub mod service_output;
 
 pub(crate) use rules::apply;
 pub use rules::check_push;

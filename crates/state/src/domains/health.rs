@@ -248,6 +248,7 @@ pub(crate) fn end(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
 }
 
 fn invariants(r: &dyn Read, findings: &mut Findings) {
+    nodes::outages::invariants(r, findings);
     let mut expected = tables::FACTS.ids(r, (), None, usize::MAX);
     expected.retain(|id| nodes::reported_facts(r, *id).is_unhealthy());
     findings.equal(

@@ -8,6 +8,7 @@
 mod cordon;
 mod labelling;
 mod machine_facts;
+pub(crate) mod outages;
 mod rules;
 mod status;
 
@@ -15,6 +16,7 @@ pub use cordon::{Cordon, Cordoned, Uncordon};
 pub use labelling::{Label, has_labels, labels, merge_labels, operator_labels, selectable};
 pub(crate) use machine_facts::forget_facts;
 pub use machine_facts::{Facts, ReportFacts, degraded, facts, reported_facts};
+pub use outages::{Outages, with_outages};
 pub(crate) use rules::{apply, close_session, count_ban, count_device};
 pub(crate) use status::forget;
 pub use status::{

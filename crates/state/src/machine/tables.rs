@@ -390,6 +390,8 @@ tables! {
     0xEC TASK_HISTORIES "task_histories": tasks::History;
     /// The usage of budgets in past windows, by (budget, end of the window).
     0xEE BUDGET_HISTORY "budget_history": models::WindowUsage;
+    /// The bundles that have failed or were stopped on a node, and have not worked since, by device id.
+    0xEF BUNDLE_OUTAGES "bundle_outages": crate::nodes::Outages;
     /// The embedding model of memory, and counters of items.
     0xF0 MEMORY_TOTALS "memory_totals": crate::memory::Totals;
     /// Memory scopes by name.

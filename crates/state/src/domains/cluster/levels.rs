@@ -42,4 +42,7 @@ pub(super) fn migrate(txn: &mut Txn<'_>, before: u32, after: u32) {
     if adds(Feature::Isolation) {
         crate::workers::ask_for_claims(txn);
     }
+    if adds(Feature::BundleHealth) {
+        crate::nodes::outages::index_existing(txn);
+    }
 }

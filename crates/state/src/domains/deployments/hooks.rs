@@ -20,6 +20,9 @@ pub(crate) const EXTRA: Extra = Extra {
         operators("deployment.resumed", &[]),
         operators("deployment.retried", &[]),
         operators("deployment.revised", &["selector"]),
+        operators("node.bundle_failing", &[]),
+        operators("node.bundle_recovered", &[]),
+        operators("node.bundle_stopped", &[]),
         operators("rollout.completed", &[]),
         operators("rollout.stuck", &[]),
     ],
@@ -81,7 +84,8 @@ refusals! {
 fn invariants(r: &dyn Read, findings: &mut Findings) {
     let mut expected = Vec::new();
     for it in all(r) {
-        let (name, open) = (|| crate::invariants::describe(&it), it.rollouts(r));
+        let name = || crate::invariants::describe(&it);
+        let open = it.rollouts(r);
         let is_stored = |number| number == 0 || revision(r, &it.name, number).is_some();
         let is_bounded = revisions(r, &it.name).len() <= limits::REVISIONS as usize + 1;
         let has_revisions = is_stored(it.latest) && is_stored(it.completed) && is_bounded;

@@ -246,6 +246,12 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
     let changed = after.values.keys().filter(differs).chain(dropped);
     let names: Vec<&str> = changed.map(String::as_str).collect();
     txn.emit("node.facts_changed", id, [("facts", names.join(" "))]);
+    let changes_bundles = names
+        .iter()
+        .any(|name| name.starts_with(STATE) || name.starts_with(BUNDLE));
+    if changes_bundles && cluster::has(txn, Feature::BundleHealth) {
+        super::outages::update(txn, id, &after);
+    }
     // A queued run may require the new facts.
     runs::fill(txn, id);
     Ok(Reply::done())
@@ -255,6 +261,9 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
 pub(crate) fn forget_facts(txn: &mut Txn<'_>, device_id: Id) {
     if tables::FACTS.has(txn, device_id) {
         txn.delete(&tables::FACTS, device_id);
+    }
+    if tables::BUNDLE_OUTAGES.has(txn, device_id) {
+        txn.delete(&tables::BUNDLE_OUTAGES, device_id);
     }
     for index in [&tables::NODES_DEGRADED, &tables::NODES_UNHEALTHY] {
         if index.has(txn, device_id) {

@@ -3,7 +3,7 @@
 use palyra_state::bundles::{INSTALL, Push};
 use palyra_state::deployments::{self, Override, Pause, Remove, Resume, Retry, Set, Spec};
 use palyra_state::dispatch::Outcome;
-use palyra_state::rollouts::{self, Candidate, Counts, Finding, Pace, Repair, Rollout, Standing, Target};
+use palyra_state::rollouts::{self, Candidate, Counts, Finding, Pace, Repair, RevisionLink, Rollout, Target};
 use palyra_state::vault::{self, SecretScope, ServiceScope, SetSecret};
 use palyra_state::{Actor, Command, Id, config, nodes, ownership};
 
@@ -34,6 +34,7 @@ pub const EXTRA: Extra = Extra {
         "resumed_rollout: deployments.resume deployments.retry",
         "immediate: deployments.pause deployments.remove",
         "system: rollouts.repair",
+        "data: bundle_outages",
     ],
 };
 
@@ -176,9 +177,9 @@ fn lead(world: &mut World, variant: usize) {
     }
 }
 
-/// The fields that deployments have added to rollouts.
+/// The records and fields that deployments have added to other domains.
 fn rollout_samples(all: &mut Samples) {
-    let standing = Standing {
+    let standing = RevisionLink {
         deployment: "shop".to_owned(),
         revision: 2,
         is_complete: true,
@@ -195,6 +196,12 @@ fn rollout_samples(all: &mut Samples) {
         ..Rollout::default()
     };
     add(all, "record.rollout.standing", &rollout);
+    let bundles = map("shop=failing");
+    add(
+        all,
+        "record.bundle_outages",
+        &palyra_state::nodes::Outages { bundles },
+    );
     let target = Target {
         aim: 23,
         tries_at_aim: 24,
