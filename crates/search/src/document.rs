@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use palyra_state::bundles::service_output;
 use palyra_state::journal::{self, audience};
 use palyra_state::{Id, Read, Row, dispatch, identity, rollouts, runs, tables, tasks};
 use serde_json::Value;
@@ -65,11 +66,16 @@ pub(crate) fn has_output(state: &dyn Read, row: &Row) -> bool {
 /// state still has them.
 pub(crate) fn output(state: &dyn Read, row: &Row) -> String {
     let (result, tail, error) = match (row.action.as_str(), Id::parse(&row.subject)) {
-        ("dispatch.finished", Some(id)) => (
-            dispatch::result(state, id),
-            dispatch::log_tail(state, id),
-            dispatch::dispatch(state, id).and_then(|job| job.error),
-        ),
+        ("dispatch.finished", Some(id)) => {
+            let job = dispatch::dispatch(state, id);
+            let capability = job.as_ref().map_or("", |job| &job.capability);
+            let result = dispatch::result(state, id).map(|result| service_output::remove(capability, result));
+            (
+                result,
+                dispatch::log_tail(state, id),
+                job.and_then(|job| job.error),
+            )
+        }
         ("run.finished", Some(id)) => (
             runs::result(state, id),
             runs::log_tail(state, id),
@@ -87,13 +93,16 @@ pub(crate) fn output(state: &dyn Read, row: &Row) -> String {
 /// Returns the start of the distinct results and last log lines of the targets that a row lists, unless they have been
 /// retried since.
 fn results(state: &dyn Read, rollout_id: Id, row: &Row) -> String {
+    let Some(rollout) = tables::ROLLOUTS.get(state, rollout_id) else {
+        return String::new();
+    };
     let targets = journal::listed_devices(&row.detail)
         .filter_map(|id| rollouts::target(state, rollout_id, Id::parse(id)?));
     let keys = targets
         .filter(|it| it.ended_at == row.at_ms)
         .flat_map(|it| [it.output, it.log_tail]);
     let outputs = BTreeSet::from_iter(keys.flatten()).into_iter();
-    let outputs = outputs.filter_map(|key| rollouts::output(state, rollout_id, key));
+    let outputs = outputs.filter_map(|key| service_output::public_output(state, &rollout, key));
     let text = |it: rollouts::Output| beginning(&it.bytes) + &it.error.unwrap_or_default().message + "\n";
     plain(&String::from_iter(outputs.map(text)))
 }

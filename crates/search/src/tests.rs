@@ -274,3 +274,16 @@ fn queries_find_rows_in_large_index() {
         println!("{kind}: median {:.1?}, p99 {:.1?}", times[100], times[197]);
     }
 }
+
+#[test]
+fn search_does_not_index_the_output_of_a_service() {
+    let mut fixture = Fixture::new();
+    let id = fixture.finish(r#"{"name":"shop","service_output":"sesame"}"#.to_owned());
+    let job = palyra_state::dispatch::Dispatch {
+        capability: palyra_state::names::INSTALL.to_owned(),
+        ..Default::default()
+    };
+    fixture.put(tables::DISPATCHES.key(id), &job);
+    assert_eq!(fixture.find("shop"), [1]);
+    assert!(fixture.find("sesame").is_empty());
+}
