@@ -6,6 +6,7 @@ mod determinism;
 mod layers;
 mod links;
 mod modules;
+mod results;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -5,6 +5,7 @@
 
 pub mod calls;
 mod codec;
+mod deployment_fallbacks;
 pub mod failed_results;
 
 macro_rules! package {

@@ -99,8 +99,8 @@ fn no_command_downgrades_a_node_without_saying_so() {
     site.await_selection("bundle.app>=2", "n1 n2");
     let rollback = site.run("bundle rollback app --all --yes --strict");
     for words in [
-        "1 node will go back from 2: n2",
-        "1 node will go back from 3: n1",
+        "1 node will go back from 2 (the application's data stay as they are now): n2",
+        "1 node will go back from 3 (the application's data stay as they are now): n1",
         "started nothing",
     ] {
         rollback.exits(2, words);
@@ -108,7 +108,10 @@ fn no_command_downgrades_a_node_without_saying_so() {
     site.run(
         r#"schedule create back --cron @yearly --all --capability bundle.rollback --input '{"name":"app"}'"#,
     )
-    .exits(0, "1 node will go back from 3: n1");
+    .exits(
+        0,
+        "1 node will go back from 3 (the application's data stay as they are now): n1",
+    );
     site.run("bundle install app@1 --node n2 --yes")
         .exits(0, "will go back from 2 to app@1");
 

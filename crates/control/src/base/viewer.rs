@@ -3,6 +3,9 @@
 //! The rule: a viewer sees no address that a client or node connected from, no replica's peer address, and no id of a
 //! credential for an outside system. `calls` applies it to every unary reply, so it holds for gRPC, HTTP and the
 //! console. Journal rows follow the same rule through `palyra_state::journal::audience`.
+//!
+//! A viewer also sees no output of a bundle's services. The handlers for a rollout's results remove that themselves,
+//! because they must do so before they truncate a result.
 
 use std::any::Any;
 
@@ -20,6 +23,7 @@ use palyra_proto::rollout::v1::{
 };
 use palyra_proto::schedule::v1::{GetScheduleResponse, ListSchedulesResponse, ScheduleInfo};
 use palyra_state::access::Role;
+use palyra_state::bundles::service_output;
 use palyra_state::facts;
 use palyra_state::labels::Selector;
 
@@ -83,6 +87,7 @@ fn hide(reply: &mut dyn Any) {
             .iter_mut()
             .for_each(|it| hide_in_deployment(&mut it.spec));
     } else if let Some(it) = reply.downcast_mut::<GetDeploymentResponse>() {
+        it.nodes.iter_mut().for_each(|node| node.service_output.clear());
         it.deployment
             .iter_mut()
             .for_each(|it| hide_in_deployment(&mut it.spec));
@@ -96,22 +101,21 @@ fn hide(reply: &mut dyn Any) {
     } else if let Some(it) = reply.downcast_mut::<ListSessionsResponse>() {
         it.sessions.iter_mut().for_each(|session| session.source.clear());
     } else if let Some(it) = reply.downcast_mut::<dispatch::GetResponse>() {
-        it.dispatch
-            .iter_mut()
-            .for_each(|job| hide_digests(&mut job.files));
+        it.dispatch.iter_mut().for_each(hide_in_job);
     } else if let Some(it) = reply.downcast_mut::<dispatch::WaitResponse>() {
-        it.dispatch
-            .iter_mut()
-            .for_each(|job| hide_digests(&mut job.files));
+        it.dispatch.iter_mut().for_each(hide_in_job);
     } else if let Some(it) = reply.downcast_mut::<dispatch::LogsResponse>() {
-        it.dispatch
-            .iter_mut()
-            .for_each(|job| hide_digests(&mut job.files));
+        it.dispatch.iter_mut().for_each(hide_in_job);
     } else if let Some(it) = reply.downcast_mut::<ListRolloutTargetsResponse>() {
         it.targets
             .iter_mut()
             .for_each(|target| hide_digests(&mut target.files));
     }
+}
+
+fn hide_in_job(job: &mut dispatch::DispatchInfo) {
+    hide_digests(&mut job.files);
+    job.result = service_output::remove(&job.capability, std::mem::take(&mut job.result));
 }
 
 /// Hides the digests of a job's files, with which a viewer could test a guess of their content.

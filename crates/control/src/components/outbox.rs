@@ -127,6 +127,8 @@ pub struct Assignment {
     pub files: Option<Box<palyra_proto::files::v1::JobFiles>>,
     /// The settings and the secrets' values for a deployment's job; otherwise empty. Never log it.
     pub configuration: Bytes,
+    /// Whether the result may have a service's output, which replicas before 0.5 would show to viewers.
+    pub takes_service_output: bool,
 }
 
 /// The response to a result that the node reported.

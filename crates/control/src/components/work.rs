@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
 use palyra_proto::cluster::v1::WorkStatus;
-use palyra_state::{Row, limits};
+use palyra_state::{Condition, Row, limits};
 
 use crate::base::sync::Mutex;
 
@@ -30,6 +30,9 @@ pub struct Outcomes {
     pub failed: u64,
 }
 
+/// Numbers of nodes, by the name of a deployment and its health on them.
+pub(crate) type HealthCounts = std::collections::BTreeMap<(String, Condition), u64>;
+
 /// Schedules, nodes and approvals that need attention.
 #[derive(Clone, Debug, Default)]
 pub struct WorkReport {
@@ -39,6 +42,8 @@ pub struct WorkReport {
     pub warnings: Vec<String>,
     /// The number of online nodes for each check and state, without `ok` and silenced ones.
     pub checks: std::collections::BTreeMap<(String, String), u64>,
+    /// The numbers of failing and of stopped nodes in each deployment.
+    pub outages: HealthCounts,
 }
 
 #[derive(Default)]

@@ -30,7 +30,7 @@ pub(crate) fn setting(name: &str, bundle: &str, wave: &str) -> SetDeploymentRequ
 }
 
 /// A cluster with `shop@1` and `shop@2`, whose services have these credentials.
-async fn shops(credentials: &[&str]) -> Cluster {
+pub(crate) async fn shops(credentials: &[&str]) -> Cluster {
     let cluster = fleet(&[]).await.0;
     for bundle in ["shop@1", "shop@2"] {
         let mut push = crate::kit::bundles::push(bundle, "a");
@@ -49,7 +49,7 @@ async fn shops(credentials: &[&str]) -> Cluster {
     cluster
 }
 
-async fn relabel(cluster: &Cluster, device_id: Id, site: &str) {
+pub(crate) async fn relabel(cluster: &Cluster, device_id: Id, site: &str) {
     propose(
         &cluster.replica,
         cluster.root(),
@@ -59,7 +59,7 @@ async fn relabel(cluster: &Cluster, device_id: Id, site: &str) {
 }
 
 /// Connects a new node, which is named after its site.
-async fn join(cluster: &Cluster, site: &str) -> Agent {
+pub(crate) async fn join(cluster: &Cluster, site: &str) -> Agent {
     let machine = cluster.node(site).await;
     machine
         .register_with(cluster, vec![capability(INSTALL, Effect::Idempotent)])
@@ -69,7 +69,7 @@ async fn join(cluster: &Cluster, site: &str) -> Agent {
 }
 
 /// Makes a revision, and returns the id of its rollout.
-async fn deploy(cluster: &Cluster, bundle: &str, wave: &str) -> Id {
+pub(crate) async fn deploy(cluster: &Cluster, bundle: &str, wave: &str) -> Id {
     let change = cluster
         .control
         .set_deployment(&cluster.operator(), setting("shop", bundle, wave))
@@ -77,7 +77,7 @@ async fn deploy(cluster: &Cluster, bundle: &str, wave: &str) -> Id {
     id_of(&change.unwrap().deployment.unwrap().rollout)
 }
 
-async fn completed(cluster: &Cluster, number: u32) {
+pub(crate) async fn completed(cluster: &Cluster, number: u32) {
     until(&cluster.replica, |view| {
         deployments::deployment(view, "shop").unwrap().completed == number
     })
@@ -85,7 +85,7 @@ async fn completed(cluster: &Cluster, number: u32) {
 }
 
 /// Binds the secret `SITE`, whose value is `sesame of SITE`, to that site.
-async fn bind(cluster: &Cluster, site: &str) {
+pub(crate) async fn bind(cluster: &Cluster, site: &str) {
     let labels = map(&format!("site={site}"));
     let scope = request!(
         ServiceScope,
@@ -106,7 +106,7 @@ async fn bind(cluster: &Cluster, site: &str) {
         .unwrap();
 }
 
-fn delivery(job: &Assignment) -> Delivery {
+pub(crate) fn delivery(job: &Assignment) -> Delivery {
     serde_json::from_slice(&job.configuration).unwrap()
 }
 

@@ -3,18 +3,24 @@
 //! Calls that count nodes do so on a blocking thread.
 
 mod delivery;
+mod describe;
+mod health;
+pub(crate) mod monitor;
+pub(crate) mod need;
 pub(crate) mod plan;
 pub(crate) mod preview;
+mod revisions;
 pub(crate) mod spec;
 mod status;
+mod wanted;
 
 pub(crate) use delivery::secrets_to_rotate;
 use palyra_platform as platform;
 use palyra_proto::deployment::v1 as wire;
 use palyra_state::deployments::{self, Deployment, Set, Spec};
 use palyra_state::policy::Principal;
-use palyra_state::{Code, Command, Id, Read, Reject, Reply, limits};
-pub(crate) use status::state_of;
+use palyra_state::{Actor, Code, Command, Id, Read, Reject, Reply, limits};
+pub(crate) use status::{DeploymentState, state_of};
 
 use self::plan::{Plan, Scene};
 use crate::base::caller::Caller;
@@ -27,15 +33,70 @@ type Change = Result<wire::DeploymentChange, Error>;
 fn find(view: &dyn Read, typed: &str) -> Result<Deployment, Error> {
     let name = name_of(typed);
     let shown = String::from_iter(name.chars().take(limits::SHORT_NAME_MAX));
-    let missing = || Reject::new(Code::NoSuchDeployment, [&format!("{shown:?}")]).into();
-    deployments::deployment(view, &name).ok_or_else(missing)
+    deployments::deployment(view, &name)
+        .ok_or_else(|| Reject::new(Code::NoSuchDeployment, [&format!("{shown:?}")]).into())
+}
+
+fn principal_of(view: &dyn Read, actor: &Actor) -> Result<Principal, Reject> {
+    Principal::of(view, actor).ok_or_else(|| Reject::new(Code::NoSuchOperator, [actor]))
+}
+
+/// Shows what `set` would do to the nodes. `changed` says whether it would make a revision.
+fn preview_set(scene: &Scene<'_>, set: &Set, actor: &Actor, changed: bool) -> Change {
+    let plan = if changed {
+        Plan::draft(scene.view, set, principal_of(scene.view, actor)?)
+    } else {
+        Plan::of(scene.view, find(scene.view, &set.name)?)?
+    };
+    Ok(wire::DeploymentChange {
+        deployment: Some(status::info(scene, &plan)),
+        warnings: if changed {
+            preview::warnings(scene, &plan)
+        } else {
+            Vec::new()
+        },
+        write: None,
+        changed,
+    })
+}
+
+/// Shows what a resume would do to the nodes.
+fn preview_resume(scene: &Scene<'_>, deployment: Deployment, actor: &Actor) -> Change {
+    let mut plan = Plan::of(scene.view, deployment)?;
+    let (state, _) = state_of(&plan.deployment, &plan.latest.rollout);
+    let mut change = wire::DeploymentChange {
+        deployment: Some(status::info(scene, &plan)),
+        changed: state.is_halted(),
+        ..wire::DeploymentChange::default()
+    };
+    if change.changed {
+        plan.resume(principal_of(scene.view, actor)?);
+        change.warnings = preview::warnings(scene, &plan);
+    }
+    Ok(change)
+}
+
+/// Describes all deployments, without their settings.
+fn list(scene: &Scene<'_>) -> Result<Vec<wire::DeploymentInfo>, Error> {
+    let mut all = Vec::new();
+    for deployment in deployments::all(scene.view) {
+        let mut info = status::info(scene, &Plan::of(scene.view, deployment)?);
+        if let Some(spec) = &mut info.spec {
+            spec.settings.clear();
+            spec.overrides.clear();
+        }
+        all.push(info);
+    }
+    Ok(all)
 }
 
 /// The spec that a rollback goes to. Without a number, it is that of the last completed revision that differs.
-fn earlier_spec(view: &dyn Read, it: &Deployment, number: u32) -> Result<(u32, Spec), Error> {
-    let all = deployments::revisions(view, &it.name);
-    let latest = all.last().map(|it| it.spec.clone());
-    let completed = all.iter().find(|one| one.number == it.completed && number == 0);
+fn earlier_spec(view: &dyn Read, deployment: &Deployment, number: u32) -> Result<(u32, Spec), Error> {
+    let all = deployments::revisions(view, &deployment.name);
+    let latest = all.last().map(|revision| revision.spec.clone());
+    let completed = all
+        .iter()
+        .find(|revision| revision.number == deployment.completed && number == 0);
     if completed
         .zip(all.last())
         .is_some_and(|(old, new)| old.spec == new.spec && old.secrets != new.secrets)
@@ -47,17 +108,17 @@ fn earlier_spec(view: &dyn Read, it: &Deployment, number: u32) -> Result<(u32, S
             "an admin runs `palyra secret use NAME --version N`",
         ));
     }
-    let found = all.into_iter().rfind(|it| match number {
-        0 => it.completed_at != 0 && Some(&it.spec) != latest.as_ref(),
-        _ => it.number == number,
+    let found = all.into_iter().rfind(|revision| match number {
+        0 => revision.completed_at != 0 && Some(&revision.spec) != latest.as_ref(),
+        _ => revision.number == number,
     });
     let cause = match number {
-        0 => format!("{} has no other completed revision", it.name),
-        _ => format!("{} has no revision {number}", it.name),
+        0 => format!("{} has no other completed revision", deployment.name),
+        _ => format!("{} has no revision {number}", deployment.name),
     };
     let next = format!(
         "see `palyra deployment history {0}`, or correct it with `palyra deployment set {0}`",
-        it.name
+        deployment.name
     );
     found
         .map(|it| (it.number, it.spec))
@@ -78,14 +139,14 @@ impl Control {
     async fn deployment_change(&self, name: String, written: Written, warnings: Vec<String>) -> Change {
         self.applied(written.receipt).await?;
         let changed = matches!(written.reply, Reply::Counted(it) if it.count > 0);
-        let info = move |scene: &Scene<'_>| {
-            let it = deployments::deployment(scene.view, &name)?;
-            Some(status::info(scene, &Plan::of(scene.view, it), &mut |_, _| ()))
-        };
+        let info = self.in_scene(move |scene| {
+            let deployment = deployments::deployment(scene.view, &name)?;
+            Some(Plan::of(scene.view, deployment).map(|plan| status::info(scene, &plan)))
+        });
         let mut write = written.info;
         write.unchanged = !changed;
         Ok(wire::DeploymentChange {
-            deployment: self.in_scene(info).await,
+            deployment: info.await.transpose()?,
             warnings,
             write: Some(write),
             changed,
@@ -97,23 +158,8 @@ impl Control {
         let reply = self.handle().preview(&self.replica().view(), caller, command)?;
         let changed = matches!(reply, Reply::Counted(it) if it.count > 0);
         let actor = caller.actor();
-        let shown = move |scene: &Scene<'_>| {
-            let plan = Plan::draft(
-                scene.view,
-                &set,
-                Principal::of(scene.view, &actor).unwrap_or_default(),
-            );
-            let warnings = changed.then(|| preview::warnings(scene, &plan));
-            let stored = deployments::deployment(scene.view, &set.name).filter(|_| !changed);
-            let plan = stored.map_or(plan, |it| Plan::of(scene.view, it));
-            wire::DeploymentChange {
-                deployment: Some(status::info(scene, &plan, &mut |_, _| ())),
-                warnings: warnings.unwrap_or_default(),
-                write: None,
-                changed,
-            }
-        };
-        Ok(self.in_scene(shown).await)
+        self.in_scene(move |scene| preview_set(scene, &set, &actor, changed))
+            .await
     }
 
     /// Proposes the command that `make` builds from the present state.
@@ -132,10 +178,8 @@ impl Control {
             return preview;
         }
         // The preview may fail only because an earlier attempt of this request took effect.
-        let (name, warnings) = (
-            set.name.clone(),
-            preview.map(|it| it.warnings).unwrap_or_default(),
-        );
+        let name = set.name.clone();
+        let warnings = preview.map(|it| it.warnings).unwrap_or_default();
         let written = Box::pin(self.propose_governed(id, caller.actor(), set)).await?;
         self.deployment_change(name, written, warnings).await
     }
@@ -159,11 +203,11 @@ impl Control {
         request: wire::RollbackDeploymentRequest,
     ) -> Change {
         let make = |view: &dyn Read| {
-            let it = find(view, &request.name)?;
-            let (number, spec) = earlier_spec(view, &it, request.revision)?;
+            let deployment = find(view, &request.name)?;
+            let (number, spec) = earlier_spec(view, &deployment, request.revision)?;
             let colon = if request.reason.is_empty() { "" } else { ": " };
             Ok(Set {
-                name: it.name,
+                name: deployment.name,
                 spec,
                 reason: format!("back to revision {number}{colon}{}", request.reason),
                 expected: request.expected_revision,
@@ -226,25 +270,12 @@ impl Control {
     /// Resumes a deployment. The warnings name the nodes that will go back, as they may after a restore.
     pub async fn resume_deployment(&self, caller: &Caller, request: wire::DeploymentRequest) -> Change {
         let id = self.request_id(&request.request_id)?;
-        let it = find(&self.read(None).await?.0, &request.name)?;
-        let (name, actor) = (it.name.clone(), caller.actor());
-        let shown = move |scene: &Scene<'_>| {
-            let mut plan = Plan::of(scene.view, it);
-            let info = status::info(scene, &plan, &mut |_, _| ());
-            let changed = !plan.it.paused.is_empty() || ["paused", "stopped"].contains(&info.state.as_str());
-            plan.resume(Principal::of(scene.view, &actor).unwrap_or_default());
-            wire::DeploymentChange {
-                warnings: if changed {
-                    preview::warnings(scene, &plan)
-                } else {
-                    Vec::new()
-                },
-                deployment: Some(info),
-                write: None,
-                changed,
-            }
-        };
-        let preview = self.in_scene(shown).await;
+        let deployment = find(&self.read(None).await?.0, &request.name)?;
+        let name = deployment.name.clone();
+        let actor = caller.actor();
+        let preview = self
+            .in_scene(move |scene| preview_resume(scene, deployment, &actor))
+            .await?;
         if request.dry_run {
             return Ok(preview);
         }
@@ -264,18 +295,8 @@ impl Control {
         request: wire::ListDeploymentsRequest,
     ) -> Result<wire::ListDeploymentsResponse, Error> {
         let read = self.read(request.read).await?.1;
-        let list = |scene: &Scene<'_>| {
-            let brief = |it| {
-                let mut info = status::info(scene, &Plan::of(scene.view, it), &mut |_, _| ());
-                info.spec
-                    .iter_mut()
-                    .for_each(|it| (it.settings, it.overrides) = Default::default());
-                info
-            };
-            deployments::all(scene.view).into_iter().map(brief).collect()
-        };
         Ok(wire::ListDeploymentsResponse {
-            deployments: self.in_scene(list).await,
+            deployments: self.in_scene(list).await?,
             read: Some(read),
         })
     }
@@ -287,8 +308,10 @@ impl Control {
         request: wire::GetDeploymentRequest,
     ) -> Result<wire::GetDeploymentResponse, Error> {
         let read = Some(self.read(request.read).await?.1);
-        let found =
-            self.in_scene(move |scene| status::describe(scene, find(scene.view, &request.name)?, &request));
+        let found = self.in_scene(move |scene| {
+            let plan = Plan::of(scene.view, find(scene.view, &request.name)?)?;
+            describe::describe(scene, &plan, &request)
+        });
         Ok(wire::GetDeploymentResponse { read, ..found.await? })
     }
 }

@@ -9,12 +9,13 @@ use palyra_state::approvals::{self, ApprovalState};
 use palyra_state::health::unhealthy;
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::nodes::{self, NodeStatus};
-use palyra_state::{Read, deployments, dispatch, limits, rollouts, schedules};
+use palyra_state::{Condition, Read, deployments, dispatch, limits, rollouts, schedules};
 
 use crate::components::work::{Finished, WorkReport};
 use crate::control::Control;
 use crate::domains::nodes::health::Fleet;
-use crate::domains::work::deployments::state_of;
+use crate::domains::work::deployments::monitor::Monitor;
+use crate::domains::work::deployments::{DeploymentState, state_of};
 use crate::domains::work::rollouts::health::{Trouble, trouble};
 use crate::domains::work::rollouts::info::count;
 use crate::extras::schedules::health;
@@ -75,6 +76,7 @@ impl Control {
             self.report_schedules(&view, &mut report);
             report_rollouts(&view, now, self.wall_time_estimate(), &mut report);
             report_deployments(&view, &mut report);
+            report_outages(&view, &mut report);
             report_nodes(&view, &mut report);
             report_degraded_nodes(&view, &mut report);
             report_unhealthy_nodes(&view, now, &mut report);
@@ -90,6 +92,7 @@ impl Control {
             + nodes::totals(&view).gone
             + nodes::degraded(&view, UNCACHED_RECORDS as usize + 1).len() as u64
             + unhealthy(&view, None, UNCACHED_RECORDS as usize + 1).len() as u64
+            + nodes::with_outages(&view, UNCACHED_RECORDS as usize + 1).len() as u64
             + approvals::totals(&view).pending;
         let mut report = if records > UNCACHED_RECORDS {
             self.work().cached(make)
@@ -180,8 +183,9 @@ fn report_deployments(view: &dyn Read, report: &mut WorkReport) {
     let (mut halted, mut stuck) = (Group::default(), Group::default());
     for it in deployments::all(view) {
         let latest = rollouts::rollout(view, it.latest_rollout);
-        let deleted = ("stopped", "its rollout was deleted".to_owned());
-        if let ("paused" | "stopped", reason) = latest.map_or(deleted, |latest| state_of(&it, &latest)) {
+        let deleted = (DeploymentState::Stopped, "its rollout was deleted".to_owned());
+        let (state, reason) = latest.map_or(deleted, |latest| state_of(&it, &latest));
+        if state.is_halted() {
             halted.add(|| format!("{} ({reason})", it.name));
         }
         if let Some(nodes @ 1..) = it.rollouts(view).iter().map(|it| it.counts.stuck).max() {
@@ -196,6 +200,36 @@ fn report_deployments(view: &dyn Read, report: &mut WorkReport) {
     report
         .warnings
         .extend(stuck.warning("E2931", "deployment", "stuck", next));
+}
+
+/// Warns about the deployments whose application is failing or stopped on a node, with the cause on one such node.
+fn report_outages(view: &dyn Read, report: &mut WorkReport) {
+    let monitor = Monitor::new(view);
+    let (counts, examples) = monitor.outages(view);
+    let mut failing = Group::default();
+    let mut stopped = Group::default();
+    for example in examples {
+        let nodes = match counts[&example.key()] {
+            1 => example.node,
+            total => format!("{} and {} more", example.node, total - 1),
+        };
+        let cause = String::from_iter(example.health.cause.chars().take(CAUSE_SHOWN));
+        let group = if example.health.condition == Condition::Failing {
+            &mut failing
+        } else {
+            &mut stopped
+        };
+        group.add(|| format!("{} (on {nodes}: {cause})", example.deployment));
+    }
+    report.outages = counts;
+    report.status.deployments_failing = failing.count;
+    let next = "palyra deployment describe NAME";
+    report
+        .warnings
+        .extend(failing.warning("E2933", "deployment", "failing", next));
+    report
+        .warnings
+        .extend(stopped.warning("E2934", "deployment", "reporting a stopped service", next));
 }
 
 /// Warns about nodes that are `gone`. Revoked or cordoned nodes are only counted, because their absence is expected.

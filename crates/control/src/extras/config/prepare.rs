@@ -364,8 +364,10 @@ impl Context<'_> {
         let (name, mut prepared) = (set.name.clone(), Prepared::default());
         let stored = deployments::deployment(view, &name).unwrap_or_default();
         if stored.is_as(view, &set.spec) {
-            let latest = stored.active(view).unwrap_or_default();
-            if let ("paused", reason) = work::deployments::state_of(&stored, &latest) {
+            if let Some(latest) = stored.active(view)
+                && let (work::deployments::DeploymentState::Paused, reason) =
+                    work::deployments::state_of(&stored, &latest)
+            {
                 let next = format!("palyra deployment describe {name}");
                 prepared
                     .warnings

@@ -57,6 +57,8 @@ pub(crate) const ROLLOUT_PAUSED: &str = "rollout.paused";
 pub(crate) const ROLLOUT_FINISHED: &str = "rollout.finished";
 pub(crate) const DEPLOYMENT_STUCK: &str = "deployment.stuck";
 pub(crate) const DEPLOYMENT_COMPLETED: &str = "deployment.completed";
+pub(crate) const DEPLOYMENT_FAILING: &str = "deployment.failing";
+pub(crate) const DEPLOYMENT_RECOVERED: &str = "deployment.recovered";
 pub(crate) const APPROVAL_WAITING: &str = "approval.waiting";
 pub(crate) const WORKER_QUARANTINED: &str = "worker.quarantined";
 pub(crate) const BACKUP_FAILING: &str = "backup.failing";
@@ -145,6 +147,19 @@ pub const EVENT_TYPES: &[EventType] = &[
         "A revision of a deployment has passed its waves",
         &["deployment.complete"],
     ),
+    EventType::new(
+        DEPLOYMENT_FAILING,
+        "The application of a deployment is failing or stopped on a node",
+        &["deployment.unhealthy"],
+    )
+    .about_nodes(),
+    EventType::new(
+        DEPLOYMENT_RECOVERED,
+        "An application that was reported failing or stopped on a node works again",
+        &["deployment.healthy"],
+    )
+    .ending(DEPLOYMENT_FAILING)
+    .about_nodes(),
     EventType::new(
         APPROVAL_WAITING,
         "A run, schedule, rollout or pairing request waits for a decision",

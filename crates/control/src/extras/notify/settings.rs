@@ -22,7 +22,6 @@ use crate::control::handle::Handle;
 use crate::domains::work::rollouts::selection;
 
 /// The events of a receiver that names none: those that need a person. A failed job or a finished rollout does not.
-/// From feature level 6, a new receiver also gets `deployment.stuck`, `node.degraded` and `node.unhealthy`.
 const DEFAULT_EVENTS: [&str; 10] = [
     events::APPROVAL_WAITING,
     events::BACKUP_FAILING,
@@ -34,6 +33,18 @@ const DEFAULT_EVENTS: [&str; 10] = [
     events::ROLLOUT_PAUSED,
     events::SCHEDULE_FAILING,
     events::WORKER_QUARANTINED,
+];
+/// The events that later releases have added to [`DEFAULT_EVENTS`], the oldest first.
+const LATER_DEFAULTS: [(Feature, &[&str]); 2] = [
+    (
+        Feature::NodeProblems,
+        &[
+            events::DEPLOYMENT_STUCK,
+            events::NODE_DEGRADED,
+            events::NODE_UNHEALTHY,
+        ],
+    ),
+    (Feature::BundleHealth, &[events::DEPLOYMENT_FAILING]),
 ];
 /// The default time for which a node is offline before it is reported: longer than a reboot or a lost replica takes.
 const OFFLINE_AFTER: u64 = 5 * limits::MINUTE;
@@ -220,10 +231,7 @@ fn subscribe(
             Err(Error::invalid(field, cause, "leave it out"))
         });
     }
-    // A receiver with the defaults of release 0.3 keeps them, so that its unchanged file shows no difference.
-    let has_old_defaults = stored.is_some_and(|it| it.spec.events == DEFAULT_EVENTS);
-    let gets_degraded = palyra_state::cluster::has(view, Feature::NodeProblems) && !has_old_defaults;
-    spec.events = events_of(asked, gets_degraded)?;
+    spec.events = events_of(asked, &default_events(view, stored))?;
     // A daily sign of life must not page anyone, unless it is asked for.
     if spec.format() == Format::Pagerduty && asked.events.is_empty() && asked.alive_every_ms.is_none() {
         spec.events.retain(|event| event != CLUSTER_ALIVE);
@@ -264,7 +272,32 @@ fn subscribe(
     Ok(())
 }
 
-fn events_of(asked: &wire::ReceiverSpec, gets_degraded: bool) -> Result<Vec<String>, Error> {
+/// A receiver with the defaults of an earlier release keeps them, so that its unchanged file shows no difference.
+fn default_events(view: &dyn Read, stored: Option<&Receiver>) -> Vec<&'static str> {
+    let mut defaults = DEFAULT_EVENTS.to_vec();
+    for (feature, added) in LATER_DEFAULTS {
+        if !palyra_state::cluster::has(view, feature)
+            || stored.is_some_and(|receiver| has_events(receiver, &defaults))
+        {
+            break;
+        }
+        defaults.extend(added);
+        defaults.sort_unstable();
+    }
+    defaults
+}
+
+/// Whether the receiver has exactly these sorted events, apart from the sign of life, which a pager lacks by default.
+fn has_events(receiver: &Receiver, events: &[&str]) -> bool {
+    let stored = receiver
+        .spec
+        .events
+        .iter()
+        .filter(|event| *event != CLUSTER_ALIVE);
+    stored.eq(events.iter().filter(|event| **event != CLUSTER_ALIVE))
+}
+
+fn events_of(asked: &wire::ReceiverSpec, defaults: &[&str]) -> Result<Vec<String>, Error> {
     let typed = asked.events.iter().flat_map(|list| list.split(','));
     let parsed = typed.filter(|one| !one.trim().is_empty()).map(events::parse);
     let next = "see `palyra notify create --help`";
@@ -272,14 +305,7 @@ fn events_of(asked: &wire::ReceiverSpec, gets_degraded: bool) -> Result<Vec<Stri
         .collect::<Result<_, _>>()
         .map_err(|cause| Error::invalid("events", cause, next))?;
     if all.is_empty() {
-        all.extend(DEFAULT_EVENTS.map(str::to_owned));
-        let newer = [
-            events::DEPLOYMENT_STUCK,
-            events::NODE_DEGRADED,
-            events::NODE_UNHEALTHY,
-        ]
-        .map(str::to_owned);
-        all.extend(newer.into_iter().filter(|_| gets_degraded));
+        all.extend(defaults.iter().copied().map(str::to_owned));
     }
     // An interval asks for the sign of life.
     if asked.alive_every_ms.is_some_and(|every| every > 0) && !events::wants(&all, CLUSTER_ALIVE) {

@@ -10,6 +10,7 @@
 mod batch;
 mod checks;
 mod conditions;
+mod deployments;
 mod health;
 mod presence;
 mod rows;
@@ -65,6 +66,7 @@ struct Watch {
     presence: Presence,
     trackers: [Tracker; 7],
     health: health::Watch,
+    deployments: deployments::Watch,
 }
 
 /// Decides which messages each receiver gets.
@@ -102,6 +104,7 @@ impl Watcher {
                 presence: Presence::default(),
                 trackers: Default::default(),
                 health: health::Watch::default(),
+                deployments: deployments::Watch::default(),
             });
             let mut batch = Batch {
                 view,
@@ -180,6 +183,9 @@ impl Watcher {
         }
         if conditions::HEALTH.is_wanted(&it.spec.events) {
             watch.health.step(batch, &watch.selector);
+        }
+        if conditions::DEPLOYMENTS.is_wanted(&it.spec.events) {
+            watch.deployments.step(batch, &watch.selector);
         }
         if conditions::BACKUPS.is_wanted(&it.spec.events) {
             backups.step(batch, &conditions::BACKUPS, &checks::backups(view, now));

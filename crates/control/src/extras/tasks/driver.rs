@@ -7,6 +7,7 @@ use palyra_calendar::Expression;
 use palyra_openai::{Request, text};
 use palyra_platform as platform;
 use palyra_state::approvals::{self, GrantState};
+use palyra_state::bundles::service_output;
 use palyra_state::policy::{self, Principal};
 use palyra_state::tasks::{self, Append, Entry, Kind, Spec, Task};
 use palyra_state::{Digest, Id, Read, dispatch, runs};
@@ -35,7 +36,7 @@ fn result_of(state: &dyn Read, id: Id) -> Option<String> {
         (Some(job), _) if job.state().is_terminal() => (
             job.state().as_str(),
             job.error.map(|error| error.message),
-            dispatch::result(state, id),
+            dispatch::result(state, id).map(|result| service_output::remove(&job.capability, result)),
             dispatch::log_tail(state, id),
         ),
         (_, Some(run)) if run.state().is_terminal() => (

@@ -11,7 +11,8 @@ use palyra_state::rollouts::{self, Finding, Repair, Rollout, State, Target, Targ
 use crate::base::error::Error;
 use crate::components::rollouts::Changed;
 use crate::control::Control;
-use crate::domains::work::deployments::plan::{Need, Plan};
+use crate::domains::work::deployments::need::Need;
+use crate::domains::work::deployments::plan::Plan;
 
 /// The ratio of rest to work, so that many stuck nodes cannot keep the leader occupied.
 const REST: u32 = 20;
@@ -26,19 +27,28 @@ pub(super) struct Repairing {
     later_at: Instant,
     /// Whether those targets are being examined, which delays the next time.
     is_round: bool,
-    /// The numbers that had these values when the last pass began.
-    seen: Option<[u32; 5]>,
+    /// The outcomes when the last pass began.
+    seen: Option<Outcomes>,
 }
 
-fn outcomes(it: &Rollout) -> [u32; 5] {
-    let (counts, retries) = (it.counts, it.standing.as_ref().map_or(0, |of| of.retries));
-    [
-        retries,
-        it.is_complete().into(),
-        counts.succeeded,
-        counts.failures(),
-        counts.skipped,
-    ]
+/// The parts of a rollout whose change makes the leader examine all its targets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Outcomes {
+    retries: u32,
+    is_complete: bool,
+    succeeded: u32,
+    failures: u32,
+    skipped: u32,
+}
+
+fn outcomes(rollout: &Rollout) -> Outcomes {
+    Outcomes {
+        retries: rollout.standing.as_ref().map_or(0, |link| link.retries),
+        is_complete: rollout.is_complete(),
+        succeeded: rollout.counts.succeeded,
+        failures: rollout.counts.failures(),
+        skipped: rollout.counts.skipped,
+    }
 }
 
 impl Repairing {
@@ -53,10 +63,13 @@ impl Repairing {
         }
     }
 
-    pub(super) fn note(&mut self, it: &Rollout, changed: &Changed) {
-        if it.standing.is_some() {
+    pub(super) fn note(&mut self, rollout: &Rollout, changed: &Changed) {
+        if rollout.standing.is_some() {
             // An operator waits for the effect of a retry.
-            self.due.is_any |= changed.is_any || self.seen.is_some_and(|seen| seen[0] != outcomes(it)[0]);
+            self.due.is_any |= changed.is_any
+                || self
+                    .seen
+                    .is_some_and(|seen| seen.retries != outcomes(rollout).retries);
             self.due.add(changed.nodes.iter().copied());
         }
     }
@@ -66,37 +79,41 @@ impl Repairing {
     }
 
     /// When the next step is due. Changed nodes are examined at `soon`.
-    pub(super) fn due_at(&self, it: &Rollout, soon: Instant) -> Option<Instant> {
-        if it.standing.is_none() || it.state() != State::Running || it.sweep.is_some() {
+    pub(super) fn due_at(&self, rollout: &Rollout, soon: Instant) -> Option<Instant> {
+        if rollout.standing.is_none() || rollout.state() != State::Running || rollout.sweep.is_some() {
             None
         } else if self.has_work() {
             Some(soon)
         } else {
-            (!self.later.is_empty() || self.seen != Some(outcomes(it))).then_some(self.later_at)
+            (!self.later.is_empty() || self.seen != Some(outcomes(rollout))).then_some(self.later_at)
         }
     }
 }
 
 impl Control {
     /// Examines a batch of a deployment's targets.
-    pub(super) async fn repair(&self, it: &Rollout, own: &mut Repairing) -> Result<bool, Error> {
-        let (began, rollout_id, after) = (platform::now(), it.id, own.scanned_to);
+    pub(super) async fn repair(&self, rollout: &Rollout, own: &mut Repairing) -> Result<bool, Error> {
+        let began = platform::now();
+        let rollout_id = rollout.id;
+        let after = own.scanned_to;
         if began >= own.later_at && after.is_none() {
             let later = std::mem::take(&mut own.later);
-            own.due.is_any |= later.is_any || own.seen != Some(outcomes(it));
+            own.due.is_any |= later.is_any || own.seen != Some(outcomes(rollout));
             own.due.add(later.nodes);
-            (own.later_at, own.is_round) = (began + self.timings().suspect_for, true);
+            own.later_at = began + self.timings().suspect_for;
+            own.is_round = true;
         }
         let is_scan = after.is_some() || std::mem::take(&mut own.due.is_any);
         if is_scan && after.is_none() {
-            own.seen = Some(outcomes(it));
+            own.seen = Some(outcomes(rollout));
         }
         let due = std::iter::from_fn(|| own.due.nodes.pop_first());
         let due = Vec::from_iter(due.take(if is_scan { 0 } else { limits::TARGET_BATCH }));
         let control = self.clone();
         let examined = self.evaluate(move |view, evaluator| {
-            let it = rollouts::rollout(view, rollout_id)?;
-            let (plan, scene) = (Plan::behind(view, &it)?, control.scene(view, evaluator));
+            let rollout = rollouts::rollout(view, rollout_id)?;
+            let plan = Plan::behind(view, &rollout)?;
+            let scene = control.scene(view, evaluator);
             let targets = match is_scan {
                 true => rollouts::targets(view, rollout_id, after, limits::TARGET_BATCH),
                 false => Vec::from_iter(
@@ -107,11 +124,13 @@ impl Control {
             let last = targets
                 .get(limits::TARGET_BATCH - 1)
                 .filter(|_| is_scan)
-                .map(|it| it.device_id);
-            let ended = targets.into_iter().filter(|it| it.state() > TargetState::Running);
-            let needs = ended.map(|target| (plan.need_after_turn(&scene, &it, &target), target));
+                .map(|target| target.device_id);
+            let ended = targets
+                .into_iter()
+                .filter(|target| target.state() > TargetState::Running);
+            let needs = ended.map(|target| (plan.need_after_turn(&scene, &rollout, &target), target));
             Some((
-                Vec::from_iter(needs.filter(|(need, it)| *need != Need::Nothing || it.is_stuck)),
+                Vec::from_iter(needs.filter(|(need, target)| *need != Need::Nothing || target.is_stuck)),
                 last,
             ))
         });
@@ -132,9 +151,10 @@ impl Control {
 
 /// What to record about a target; `None` if nothing changes.
 fn finding(need: &Need, target: &Target) -> Option<Finding> {
-    let (is_due, is_stuck) = (
-        *need == Need::Turn,
-        matches!(need, Need::Retry | Need::Help(_) | Need::Settlement(_)),
+    let is_due = *need == Need::Requeue;
+    let is_stuck = matches!(
+        need,
+        Need::RetriesExhausted | Need::Blocked(_) | Need::Conflict(_)
     );
     (is_due || is_stuck != target.is_stuck).then_some(Finding {
         device_id: target.device_id,

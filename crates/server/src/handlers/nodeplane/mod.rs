@@ -246,6 +246,7 @@ impl NodePlane {
                 attempt: assignment.attempt,
                 files: assignment.files.map(|files| *files),
                 configuration: assignment.configuration,
+                takes_service_output: assignment.takes_service_output,
             }),
             Outbound::Heartbeat { sequence } => Body::Heartbeat(wire::HeartbeatAnswer {
                 sequence,

@@ -1,7 +1,7 @@
 //! Metrics about schedules, rollouts, approvals and failed work. They are not in the `health` module, because
 //! collecting them may block and readiness probes do not need them.
 
-use palyra_control::Control;
+use palyra_control::{Control, WorkReport};
 use palyra_replica::Replica;
 use palyra_state::notify::State;
 
@@ -33,6 +33,7 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         ("rollouts_failed", "Rollouts that failed in the last hour.", work.rollouts_failed),
         ("deployments_halted", "Deployments that are paused or stopped.", work.deployments_halted),
         ("deployments_stuck", "Deployments with a node that needs a person's help.", work.deployments_stuck),
+        ("deployments_failing", "Deployments whose application is failing on a node.", work.deployments_failing),
         ("nodes_gone_expected", "Gone nodes that are revoked or cordoned.", work.nodes_gone_expected),
         ("nodes_degraded", "Online nodes that cannot offer a capability or bundle.", work.nodes_degraded),
         ("nodes_unhealthy", "Online nodes with a check that is neither ok nor silenced.", work.nodes_unhealthy),
@@ -58,6 +59,7 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         page.gauge(&format!("palyra_{name}"), help, value);
     }
     checks(page, &report.checks);
+    deployment_nodes(page, control, &report);
     let (by_status, warned) = control.key_counts();
     page.family("palyra_enrolment_keys", "gauge", "Enrolment keys, by status.");
     for (status, count) in by_status {
@@ -70,6 +72,20 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         page.counter(&format!("palyra_{kind}_finished_total"), &help, counts.finished);
         let help = format!("Finished {kind} that neither succeeded nor were cancelled.");
         page.counter(&format!("palyra_{kind}_failed_total"), &help, counts.failed);
+    }
+}
+
+fn deployment_nodes(page: &mut Page, control: &Control, report: &WorkReport) {
+    let name = "palyra_deployment_nodes";
+    page.family(
+        name,
+        "gauge",
+        "The nodes of each deployment, by the health of its application.",
+    );
+    // The names of deployments have no character that needs an escape.
+    for ((deployment, health), count) in control.deployment_health(report) {
+        let labels = format!("deployment=\"{deployment}\",health=\"{}\"", health.as_str());
+        page.sample(name, &labels, count);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Turns the items in a session's outbox into the messages that its node gets.
 
-use palyra_state::{Id, dispatch};
+use palyra_state::{Feature, Id, cluster, dispatch};
 
 use super::Outgoing;
 use crate::components::outbox::{Assignment, Outbound, Taken, Waiting};
@@ -93,6 +93,7 @@ impl Control {
         Some(Assignment {
             files: crate::base::files::of_open(&view, &open),
             configuration: self.configuration(&view, &open),
+            takes_service_output: cluster::has(&view, Feature::BundleHealth),
             dispatch_id: id,
             epoch: open.epoch,
             effect: open.effect().as_str(),

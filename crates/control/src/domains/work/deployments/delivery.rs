@@ -12,7 +12,7 @@ use palyra_state::dispatch::Dispatch;
 use palyra_state::names::INSTALL;
 use palyra_state::{Id, Read, backup, deployments, nodes, rollouts, teams, vault};
 
-use super::plan::Wanted;
+use super::wanted::Wanted;
 use crate::base::sync::Mutex;
 use crate::components::outbox::Waiting;
 use crate::components::registry::Entry;
@@ -24,60 +24,82 @@ struct Recent(Mutex<VecDeque<Arc<Wanted>>>);
 
 const RECENT: usize = 8;
 
-/// Each secret that a node reports, with its bundle.
-fn held(view: &dyn Read, device_id: Id) -> Vec<(String, String)> {
-    let facts = nodes::reported_facts(view, device_id);
-    let of = |(bundle, text): (&str, &str)| {
-        Vec::from_iter(
-            Report::parse(text)
-                .secrets
-                .into_iter()
-                .map(|it| (bundle.to_owned(), it)),
-        )
-    };
-    facts.states().flat_map(of).collect()
+/// The sources of the secrets that a node reports for a bundle, and may no longer have.
+pub(super) fn withdrawn_secrets(
+    view: &dyn Read,
+    device_id: Id,
+    bundle: &str,
+    report: &Report,
+) -> Vec<String> {
+    if report.secrets.is_empty() {
+        return Vec::new();
+    }
+    let machine = vault::Recipient::of(view, device_id);
+    let withdrawn = report.secrets.iter().filter(|source| {
+        secret_of(source).is_none_or(|secret| {
+            vault::may_hold(view, secret, bundle, &machine).is_none() && !is_in_doubt(view, secret, bundle)
+        })
+    });
+    withdrawn.cloned().collect()
 }
 
 /// The names of the secrets that these machines may know: those that they report, and those that their labels match.
 /// A caller learns of those outside their teams too, but not their names.
 pub(crate) fn secrets_to_rotate(view: &dyn Read, devices: impl FnOnce() -> Vec<Id>) -> Vec<String> {
-    let (limit, view) = (view.teams(), view.whole());
+    let limit = view.teams();
+    let view = view.whole();
     let mut secrets = vault::secrets(view);
-    secrets.retain(|it| it.versions.iter().any(|it| it.binding.service.is_some()));
+    secrets.retain(|secret| {
+        secret
+            .versions
+            .iter()
+            .any(|version| version.binding.service.is_some())
+    });
     if secrets.is_empty() {
         return Vec::new();
     }
-    let (mut machines, mut sources) = (BTreeSet::new(), BTreeSet::new());
+    let mut machines = BTreeSet::new();
+    let mut sources = BTreeSet::new();
     for id in devices() {
         machines.insert(vault::Recipient::of(view, id));
-        sources.extend(held(view, id).into_iter().map(|(_, source)| source));
+        let facts = nodes::reported_facts(view, id);
+        sources.extend(facts.states().flat_map(|(_, text)| Report::parse(text).secrets));
     }
-    let reported = BTreeSet::from_iter(sources.iter().filter_map(|it| secret_of(it)));
-    secrets.retain(|it| {
-        let mut scopes = it.versions.iter().filter_map(|it| it.binding.service.as_ref());
-        reported.contains(&(it.name.as_str(), it.serial))
-            || scopes.any(|scope| machines.iter().any(|it| scope.reaches(it)))
+    let reported = BTreeSet::from_iter(sources.iter().filter_map(|source| secret_of(source)));
+    secrets.retain(|secret| {
+        let mut scopes = secret
+            .versions
+            .iter()
+            .filter_map(|version| version.binding.service.as_ref());
+        reported.contains(&(secret.name.as_str(), secret.serial))
+            || scopes.any(|scope| machines.iter().any(|machine| scope.reaches(machine)))
     });
-    let shown = |it: vault::Secret| {
-        let of = teams::Teams::of(it.service().map(|it| it.team.clone()));
-        match limit.is_none_or(|own| own.covers(of.as_ref())) {
-            true => it.name,
-            false => "some outside your teams (tell an admin)".to_owned(),
+    let mut names = BTreeSet::new();
+    for secret in secrets {
+        let owners = teams::Teams::of(secret.service().map(|scope| scope.team.clone()));
+        if limit.is_none_or(|own| own.covers(owners.as_ref())) {
+            names.insert(secret.name);
+        } else {
+            names.insert("some outside your teams (tell an admin)".to_owned());
         }
-    };
-    Vec::from_iter(BTreeSet::from_iter(secrets.into_iter().map(shown)))
+    }
+    Vec::from_iter(names)
 }
 
 /// Whether a machine may have got this secret by a change that a restore has lost: the secret itself, or a label or
 /// team that nobody has had the time to set again. Its services would fail on all such machines at once without it.
 fn is_in_doubt(view: &dyn Read, (name, serial): (&str, u64), bundle: &str) -> bool {
-    let exists = || vault::secret(view, name).is_some_and(|it| it.serial == serial);
-    let is_waiting = || {
-        deployments::all(view)
-            .iter()
-            .any(|it| it.is_restored && it.bundle == bundle)
+    let Some(restoration) = backup::restoration(view) else {
+        return false;
     };
-    backup::restoration(view).is_some_and(|it| it.has_lost(serial) || (exists() && is_waiting()))
+    if restoration.has_lost(serial) {
+        return true;
+    }
+    let exists = vault::secret(view, name).is_some_and(|secret| secret.serial == serial);
+    exists
+        && deployments::all(view)
+            .iter()
+            .any(|deployment| deployment.is_restored && deployment.bundle == bundle)
 }
 
 impl Control {
@@ -92,7 +114,8 @@ impl Control {
             return Some(Arc::clone(found));
         }
         let revision = deployments::revision_of(view, &rollouts::rollout(view, rollout_id)?)?;
-        let (wanted, mut recent) = (Arc::new(Wanted::new(view, revision)), recent.0.lock());
+        let wanted = Arc::new(Wanted::new(view, revision));
+        let mut recent = recent.0.lock();
         recent.truncate(RECENT - 1);
         recent.push_front(Arc::clone(&wanted));
         Some(wanted)
@@ -112,15 +135,15 @@ impl Control {
                 delivery.config = config;
                 for pin in pins {
                     // Without a value, the job succeeds only if the machine has it already.
-                    let secret = vault::secret(view, &pin.name).map(|it| vault::Secret {
+                    let secret = vault::secret(view, &pin.name).map(|secret| vault::Secret {
                         current: pin.version,
-                        ..it
+                        ..secret
                     });
-                    let opened = secret.and_then(|it| self.open_secret(view, &it).ok());
+                    let opened = secret.and_then(|secret| self.open_secret(view, &secret).ok());
                     let source = palyra_bundle::source(&pin.name, pin.serial, pin.set_at);
-                    delivery
-                        .values
-                        .extend(opened.map(|it| (source, String::from_utf8_lossy(&it.value).into_owned())));
+                    delivery.values.extend(
+                        opened.map(|secret| (source, String::from_utf8_lossy(&secret.value).into_owned())),
+                    );
                 }
             }
         }
@@ -129,22 +152,22 @@ impl Control {
 
     /// Tells a node to delete the secrets that it reports and may no longer have.
     pub(crate) fn withdraw_secrets(&self, entry: &Entry, view: &dyn Read) {
-        let mut held = held(view, entry.device_id);
-        if held.is_empty() || entry.epoch() == 0 {
+        if entry.epoch() == 0 {
             return;
         }
-        let machine = vault::Recipient::of(view, entry.device_id);
-        held.retain(|(bundle, source)| {
-            !secret_of(source).is_some_and(|it| {
-                vault::may_hold(view, it, bundle, &machine).is_some() || is_in_doubt(view, it, bundle)
-            })
-        });
-        // Deliberate bug for the fault harness: a node keeps a secret that it no longer matches.
-        if !held.is_empty() && !palyra_fault::planted("deployment-secret-kept") {
-            // A full outbox is harmless: the session will close, and the next one begins with this check.
-            entry.outbox.put(Waiting::Forget(
-                held.into_iter().map(|(_, source)| source).collect(),
+        let mut withdrawn = Vec::new();
+        for (bundle, text) in nodes::reported_facts(view, entry.device_id).states() {
+            withdrawn.extend(withdrawn_secrets(
+                view,
+                entry.device_id,
+                bundle,
+                &Report::parse(text),
             ));
+        }
+        // Deliberate bug for the fault harness: a node keeps a secret that it no longer matches.
+        if !withdrawn.is_empty() && !palyra_fault::planted("deployment-secret-kept") {
+            // A full outbox is harmless: the session will close, and the next one begins with this check.
+            entry.outbox.put(Waiting::Forget(withdrawn));
         }
     }
 }

@@ -1,26 +1,22 @@
-//! [`Plan`]: which revision each node should get, and what keeps it from that. The leader's loop, the previews and the
-//! status all ask this module, so they agree.
+//! [`Plan`]: which revision each node should get. The leader's loop, the previews and the status all ask it, so they
+//! agree. The module `need` says what keeps a node from that revision.
 //!
-//! Invariants: a node gets the last completed revision until the latest one is running its last wave; a node has a
-//! revision only if its own facts say so; a revision is tried a bounded number of times on each node.
+//! Invariant: a node gets the last completed revision until the latest one is running its last wave.
 
-use palyra_bundle::{Config, Rules};
-use palyra_state::bundles::{self, Content};
-use palyra_state::deployments::{self, Deployment, Pinned, Revision, Set, limits};
+use std::sync::OnceLock;
+
+use palyra_state::deployments::{self, Deployment, Revision, Set};
 use palyra_state::policy::Principal;
-use palyra_state::rollouts::{self, Candidate, Readiness, Rollout, State, Target, TargetState, reasons};
-use palyra_state::teams;
-use palyra_state::{Digest, Id, Read, nodes, vault};
+use palyra_state::rollouts::{self, Candidate, Rollout, State, Target, TargetState};
+use palyra_state::{Code, Id, Read, Reject, teams};
 
+use super::need::aim;
+use super::wanted::Wanted;
 use crate::components::evaluator::Evaluator;
 pub(crate) use crate::components::evaluator::Scene;
 use crate::control::Control;
-use crate::domains::work::rollouts::bundles::Reported;
-use crate::domains::work::rollouts::selection::{Matcher, trusted_name};
+use crate::domains::work::rollouts::selection::Matcher;
 use crate::domains::work::rollouts::{preview, rights};
-
-/// Each retry waits this many times longer than the one before it.
-const BACKOFF: u64 = 4;
 
 impl Control {
     pub(crate) fn scene<'a>(&self, view: &'a dyn Read, evaluator: &'a Evaluator) -> Scene<'a> {
@@ -35,250 +31,209 @@ impl Control {
     }
 }
 
-/// A revision with its bundle. It never changes.
-pub(crate) struct Wanted {
-    pub(super) revision: Revision,
-    /// Empty if the bundle was removed, which it can be once the revision is stopped.
-    pub(super) content: Content,
-    rules: Rules,
+/// A revision with its rollout.
+pub(super) struct Release {
+    pub(super) wanted: Wanted,
+    pub(super) rollout: Rollout,
+}
+
+impl Release {
+    /// The node's part in the rollout. A node that is no target yet gets a pending one.
+    pub(super) fn target(&self, view: &dyn Read, device_id: Id) -> Target {
+        rollouts::target(view, self.rollout.id, device_id).unwrap_or(Target {
+            device_id,
+            ..Target::default()
+        })
+    }
+}
+
+/// Another deployment of the same bundle.
+struct Rival {
+    /// Its name, as the caller may see it.
+    name: String,
     matcher: Matcher,
+    /// Its rollouts that have begun, with their selectors.
+    begun: Vec<(Matcher, Rollout)>,
 }
 
-impl Wanted {
-    pub(super) fn new(view: &dyn Read, revision: Revision) -> Wanted {
-        let spec = &revision.spec;
-        let content = bundles::bundle(view, &spec.bundle, &spec.version)
-            .unwrap_or_default()
-            .content;
-        Wanted {
-            rules: Rules::decode(&content.settings),
-            matcher: Matcher::new(&spec.selector, spec.teams.as_ref()),
-            content,
-            revision,
+impl Rival {
+    fn new(view: &dyn Read, deployment: Deployment) -> Rival {
+        let whole = view.whole();
+        let begun = deployment
+            .rollouts(whole)
+            .into_iter()
+            .filter(|rollout| rollout.has_begun);
+        Rival {
+            begun: begun
+                .map(|rollout| (Matcher::of(&rollouts::selection(whole, rollout.id)), rollout))
+                .collect(),
+            matcher: Matcher::new(&deployment.selector, deployment.teams.as_ref()),
+            name: teams::shown(view.teams(), deployment.teams.as_ref(), deployment.name),
         }
     }
 
-    /// The node's configuration, and the secrets in it.
-    ///
-    /// Errors: what the node lacks, and how to supply it.
-    pub(super) fn config(&self, view: &dyn Read, id: Id) -> Result<(Config, Vec<&Pinned>), String> {
-        let (spec, mut pins) = (&self.revision.spec, Vec::new());
-        let needs_labels = !spec.overrides.is_empty() || !self.content.secrets.is_empty();
-        let machine = needs_labels.then(|| vault::Recipient::of(view, id));
-        let machine = machine.unwrap_or_default();
-        let mut config = Config {
-            settings: spec.settings_of(id, &machine.labels),
-            ..Config::default()
-        };
-        if let Some(name) = self.rules.missing(&config.settings) {
-            return Err(format!(
-                "no value of the setting {name} applies; run `palyra deployment set NAME --set {name}=VALUE`"
-            ));
+    fn could_change(&self, view: &dyn Read, evaluator: &Evaluator, id: Id) -> bool {
+        if !self.matcher.matches(view, id) {
+            return false;
         }
-        for credential in &self.content.secrets {
-            // The present scope must allow it too, so that an admin's change takes effect at once.
-            let is_own = |it: &&Pinned| {
-                it.scope.credential == *credential
-                    && it.scope.reaches(&machine)
-                    && vault::may_hold(view, (&it.name, it.serial), &spec.bundle, &machine).is_some()
-            };
-            let pin = self.revision.secrets.iter().find(is_own).ok_or_else(|| {
-                format!(
-                    "no secret for the credential {credential} matches the operator labels; an admin labels the \
-                     node, or runs `palyra secret set NAME --bundle {} --credential {credential} --label NAME=VALUE{}`",
-                    spec.bundle,
-                    spec.teams.as_ref().map_or("", |_| " --team TEAM")
-                )
-            })?;
-            let (name, version) = (&pin.name, pin.version);
-            let source = palyra_bundle::source(name, pin.serial, pin.set_at);
-            let is_live = vault::secret(view, name)
-                .is_some_and(|it| it.version(version).is_some_and(|it| it.destroyed_at == 0));
-            if !is_live && !self.reported(view, id).report.secrets.contains(&source) {
-                return Err(format!(
-                    "version {version} of the secret {name} is destroyed; an admin sets a new one"
-                ));
-            }
-            config.secrets.insert(credential.clone(), source);
-            pins.push(pin);
-        }
-        Ok((config, pins))
-    }
-
-    pub(super) fn reported(&self, view: &dyn Read, id: Id) -> Reported {
-        Reported::of(view, id, &self.revision.spec.bundle)
-    }
-
-    /// Whether the node has this revision with the configuration that has this digest.
-    fn is_on(&self, view: &dyn Read, id: Id, config: &str) -> bool {
-        let Reported { version, report } = self.reported(view, id);
-        version == self.revision.spec.version.parse().ok() && report.config == config && !report.is_altered
+        self.begun
+            .iter()
+            .filter(|(matcher, _)| matcher.matches(view, id))
+            .filter_map(|(_, rollout)| rights::decide(view, evaluator, rollout, &rollout.principal(view), id))
+            .any(|(_, decision)| decision.allowed)
     }
 }
-
-/// See [`Target::aim`].
-fn aim(it: &Rollout, config: &str) -> u64 {
-    let retries = it.standing.as_ref().map_or(0, |of| of.retries);
-    let [a, b, c, d, e, f, g, h, ..] = Digest::of(format!("{config} {retries}").as_bytes()).to_bytes();
-    u64::from_be_bytes([a, b, c, d, e, f, g, h])
-}
-
-/// What a selected node needs to have a revision.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Need {
-    /// It has the revision.
-    Nothing,
-    /// Its turn has not come, or its job is running.
-    Patience,
-    /// It should get another turn now.
-    Turn,
-    /// It gets another turn later, after a failure or because it is cordoned.
-    Time,
-    /// It has failed before the revision was complete, so only an operator retries it.
-    Decision,
-    /// It has used all its tries.
-    Retry,
-    /// It cannot get the revision, for this cause.
-    Help(String),
-    /// This other deployment selects it too.
-    Settlement(String),
-}
-
-type Claims = Vec<(Matcher, Rollout)>;
 
 /// A deployment with the revisions that can reach nodes.
 pub(crate) struct Plan {
-    pub(super) it: Deployment,
-    pub(super) latest: (Wanted, Rollout),
+    pub(super) deployment: Deployment,
+    pub(super) latest: Release,
     /// The last completed revision, if that is another one and has not been stopped.
-    earlier: Option<(Wanted, Rollout)>,
-    /// The other deployments of the bundle: each one's selector, and its rollouts that have begun with theirs.
-    rivals: Vec<(String, Matcher, Claims)>,
+    earlier: Option<Release>,
+    rivals: Vec<Rival>,
+    /// The number and the rollout of each stored revision, the oldest first. Read on first use, as revisions are large.
+    history: OnceLock<Vec<(u32, Id)>>,
 }
 
 impl Plan {
-    pub(crate) fn of(view: &dyn Read, it: Deployment) -> Plan {
-        let latest = deployments::revision(view, &it.name, it.latest).unwrap_or_default();
-        let deleted = || Rollout {
+    /// Fails if the latest revision is not stored.
+    pub(crate) fn of(view: &dyn Read, deployment: Deployment) -> Result<Plan, Reject> {
+        let Some(revision) = deployments::revision(view, &deployment.name, deployment.latest) else {
+            let missing = format!("{} with the revision {}", deployment.name, deployment.latest);
+            return Err(Reject::new(Code::NoSuchDeployment, [&missing]));
+        };
+        // The rollout of a stopped revision is deleted for its age.
+        let rollout = rollouts::rollout(view, deployment.latest_rollout).unwrap_or_else(|| Rollout {
             state: State::Cancelled.into(),
             ..Rollout::default()
-        };
-        let rollout = rollouts::rollout(view, it.latest_rollout).unwrap_or_else(deleted);
-        Plan::with(view, it, (Wanted::new(view, latest), rollout))
+        });
+        let wanted = Wanted::new(view, revision);
+        Ok(Plan::with(view, deployment, Release { wanted, rollout }))
     }
 
-    fn with(view: &dyn Read, it: Deployment, latest: (Wanted, Rollout)) -> Plan {
-        let earlier = it
-            .rollouts(view)
-            .into_iter()
-            .find(|it| it.is_complete() && it.id != latest.1.id);
-        let load = |it: Rollout| Some((Wanted::new(view, deployments::revision_of(view, &it)?), it));
+    fn with(view: &dyn Read, deployment: Deployment, latest: Release) -> Plan {
+        let mut open = deployment.rollouts(view).into_iter();
+        let completed = open.find(|rollout| rollout.is_complete() && rollout.id != latest.rollout.id);
+        let earlier = completed.and_then(|rollout| {
+            let wanted = Wanted::new(view, deployments::revision_of(view, &rollout)?);
+            Some(Release { wanted, rollout })
+        });
         // A deployment that the caller may not see is a rival too. A team cannot hold back one of the whole fleet.
-        let (whole, others) = (view.whole(), deployments::all(view.whole()).into_iter());
-        let rivals = others.filter(|other| other.bundle == it.bundle && other.name != it.name);
-        let has_teams = latest.0.revision.spec.teams.is_some();
-        let rivals = rivals.filter(|other| has_teams || other.teams.is_none());
-        let claims = |other: Deployment| {
-            let begun = other.rollouts(whole).into_iter().filter(|it| it.has_begun);
-            let begun = begun.map(|it| (Matcher::of(&rollouts::selection(whole, it.id)), it));
-            (
-                teams::shown(view.teams(), other.teams.as_ref(), other.name),
-                Matcher::new(&other.selector, other.teams.as_ref()),
-                begun.collect(),
-            )
-        };
+        let has_teams = latest.wanted.revision.spec.teams.is_some();
+        let rivals = deployments::all(view.whole())
+            .into_iter()
+            .filter(|other| other.bundle == deployment.bundle && other.name != deployment.name)
+            .filter(|other| has_teams || other.teams.is_none())
+            .map(|other| Rival::new(view, other))
+            .collect();
         Plan {
-            earlier: earlier.and_then(load),
-            rivals: rivals.map(claims).collect(),
-            it,
+            deployment,
             latest,
+            earlier,
+            rivals,
+            history: OnceLock::new(),
         }
     }
 
     /// The plan of a rollout's deployment; `None` for any other rollout.
-    pub(crate) fn behind(view: &dyn Read, it: &Rollout) -> Option<Plan> {
-        Some(Plan::of(
-            view,
-            deployments::deployment(view, &it.standing.as_ref()?.deployment)?,
-        ))
+    pub(crate) fn behind(view: &dyn Read, rollout: &Rollout) -> Option<Plan> {
+        let deployment = deployments::deployment(view, &rollout.standing.as_ref()?.deployment)?;
+        Plan::of(view, deployment).ok()
     }
 
-    /// The plan as it would be after `set`.
+    /// The plan as it would be after `set`, which may create the deployment.
     pub(crate) fn draft(view: &dyn Read, set: &Set, author: Principal) -> Plan {
-        let mut it = deployments::deployment(view, &set.name).unwrap_or_default();
-        (it.name, it.bundle, it.latest) = (set.name.clone(), set.spec.bundle.clone(), it.latest + 1);
-        let mut wanted = Wanted::new(
-            view,
-            Revision {
-                spec: set.spec.clone(),
-                ..Revision::default()
-            },
-        );
+        let mut deployment = deployments::deployment(view, &set.name).unwrap_or_default();
+        deployment.name.clone_from(&set.name);
+        deployment.bundle.clone_from(&set.spec.bundle);
+        deployment.latest += 1;
+        let revision = Revision {
+            number: deployment.latest,
+            spec: set.spec.clone(),
+            ..Revision::default()
+        };
+        let mut wanted = Wanted::new(view, revision);
         wanted.revision.secrets = deployments::pins(view, &set.spec, &wanted.content);
         let rollout = preview::rollout_of(&set.spec.start(&wanted.content), author, 0);
-        Plan::with(view, it, (wanted, rollout))
+        Plan::with(view, deployment, Release { wanted, rollout })
     }
 
     /// Makes this the plan after a resume by `caller`.
     pub(super) fn resume(&mut self, caller: Principal) {
-        self.it.paused.clear();
-        if self.latest.1.state() >= State::Stopping {
-            self.latest.1 = preview::rollout_of(
-                &self.latest.0.revision.spec.start(&self.latest.0.content),
-                caller,
-                0,
-            );
+        self.deployment.paused.clear();
+        let Release { wanted, rollout } = &mut self.latest;
+        if rollout.state() >= State::Stopping {
+            *rollout = preview::rollout_of(&wanted.revision.spec.start(&wanted.content), caller, 0);
         }
     }
 
-    fn wanted_by(&self, it: &Rollout) -> Option<&Wanted> {
-        let mut both = [&self.latest].into_iter().chain(&self.earlier);
-        both.find(|(_, own)| own.id == it.id).map(|(wanted, _)| wanted)
+    /// The rollouts of the revisions before `number`, the newest first.
+    pub(super) fn rollouts_before(&self, view: &dyn Read, number: u32) -> impl Iterator<Item = Id> {
+        let history = self.history.get_or_init(|| {
+            let revisions = deployments::revisions(view, &self.deployment.name);
+            revisions
+                .iter()
+                .map(|revision| (revision.number, revision.rollout_id))
+                .collect()
+        });
+        history
+            .iter()
+            .rev()
+            .filter(move |(older, _)| *older < number)
+            .map(|(_, id)| *id)
     }
 
-    /// Whether the rollout is for this node. The earlier revision is only for nodes that the latest one selects too.
-    pub(crate) fn selects(&self, view: &dyn Read, it: &Rollout, id: Id) -> bool {
-        let is_earlier = it.id != self.latest.1.id;
-        self.latest.0.matcher.matches(view, id)
-            && (!is_earlier || self.wanted_by(it).is_some_and(|it| it.matcher.matches(view, id)))
+    /// The rollout's revision, if it is for this node. The earlier one is only for nodes that the latest selects too.
+    pub(super) fn release_for(&self, view: &dyn Read, rollout: &Rollout, id: Id) -> Option<&Release> {
+        if !self.latest.wanted.matcher.matches(view, id) {
+            return None;
+        }
+        if rollout.id == self.latest.rollout.id {
+            return Some(&self.latest);
+        }
+        self.earlier
+            .as_ref()
+            .filter(|earlier| earlier.rollout.id == rollout.id && earlier.wanted.matcher.matches(view, id))
     }
 
     /// Another deployment that could change the node. One that is not approved or not allowed there blocks nothing.
-    fn rival(&self, view: &dyn Read, evaluator: &Evaluator, id: Id) -> Option<&str> {
-        let reaches = |(matcher, it): &(Matcher, Rollout)| {
-            let decided = || rights::decide(view, evaluator, it, &it.principal(view), id);
-            matcher.matches(view, id) && decided().is_some_and(|it| it.1.allowed)
-        };
-        let mut all = self.rivals.iter();
-        let found = all.find(|(_, matcher, claims)| matcher.matches(view, id) && claims.iter().any(reaches));
-        found.map(|(name, ..)| name.as_str())
+    pub(super) fn rival(&self, view: &dyn Read, evaluator: &Evaluator, id: Id) -> Option<&str> {
+        let found = self
+            .rivals
+            .iter()
+            .find(|rival| rival.could_change(view, evaluator, id))?;
+        Some(&found.name)
     }
 
     /// Why the last completed revision serves no late node and repairs none; `None` if it does, or is the latest.
     pub(super) fn gap(&self) -> Option<String> {
-        let (number, reason) = (
-            self.it.completed,
-            self.earlier.as_ref().map_or("stopped", |it| &it.1.reason),
-        );
-        let is_idle =
-            ![0, self.it.latest].contains(&number) && !reason.is_empty() && self.it.paused.is_empty();
+        let number = self.deployment.completed;
+        let reason = self
+            .earlier
+            .as_ref()
+            .map_or("stopped", |earlier| &earlier.rollout.reason);
+        let is_superseded = number != 0 && number != self.deployment.latest;
+        let is_idle = is_superseded && !reason.is_empty() && self.deployment.paused.is_empty();
         is_idle.then(|| format!("revision {number} no longer serves late nodes ({reason})"))
     }
 
     /// Whether the node should get the deployment's other revision first, or instead.
-    pub(crate) fn must_wait(&self, view: &dyn Read, it: &Rollout, target: &Target) -> bool {
-        let (Some((_, earlier)), (_, latest)) = (&self.earlier, &self.latest) else {
+    pub(crate) fn must_wait(&self, view: &dyn Read, rollout: &Rollout, target: &Target) -> bool {
+        let Some(Release { rollout: earlier, .. }) = &self.earlier else {
             return false;
         };
+        let latest = &self.latest.rollout;
         let goes_straight = latest.state() == State::Running && latest.is_in_last_wave();
-        if it.id == earlier.id {
+        if rollout.id == earlier.id {
             return goes_straight;
         }
-        let is_due = || match rollouts::target(view, earlier.id, target.device_id) {
-            Some(own) => own.state() <= TargetState::Running,
-            None => self.selects(view, earlier, target.device_id),
-        };
-        !goes_straight && target.tries == 0 && earlier.state() == State::Running && is_due()
+        if goes_straight || target.tries > 0 || earlier.state() != State::Running {
+            return false;
+        }
+        match rollouts::target(view, earlier.id, target.device_id) {
+            Some(earlier_target) => earlier_target.state() <= TargetState::Running,
+            None => self.release_for(view, earlier, target.device_id).is_some(),
+        }
     }
 
     /// Adds a deployment's findings to a target that is about to start.
@@ -286,105 +241,25 @@ impl Plan {
         &self,
         view: &dyn Read,
         evaluator: &Evaluator,
-        it: &Rollout,
+        rollout: &Rollout,
         candidate: &mut Candidate,
     ) {
         let id = candidate.device_id;
-        let Some(wanted) = self.wanted_by(it).filter(|_| self.selects(view, it, id)) else {
-            return candidate.is_unselected = true;
+        let Some(release) = self.release_for(view, rollout, id) else {
+            candidate.is_unselected = true;
+            return;
         };
         candidate.has_conflict = self.rival(view, evaluator, id).is_some();
-        match wanted.config(view, id).map(|(config, _)| config.digest()) {
-            Ok(config) => {
-                (candidate.is_current, candidate.aim) = (wanted.is_on(view, id, &config), aim(it, &config))
-            }
-            Err(_) => candidate.is_unconfigured = true,
-        }
-    }
-
-    /// What a node needs from a rollout whose turn it has had. It needs nothing once the rollout is not for it.
-    pub(crate) fn need_after_turn(&self, scene: &Scene<'_>, it: &Rollout, target: &Target) -> Need {
-        let (view, id) = (scene.view, target.device_id);
-        let has_newer = || {
-            let newer = rollouts::target(view, self.latest.1.id, id).filter(|_| it.id != self.latest.1.id);
-            newer.is_some_and(|it| it.tries > 0)
+        let Ok((config, _)) = release.wanted.config(view, id) else {
+            candidate.is_unconfigured = true;
+            return;
         };
-        let wanted = self
-            .wanted_by(it)
-            .filter(|_| !target.is_superseded && !has_newer());
-        match wanted
-            .filter(|_| self.selects(view, it, id))
-            .map(|wanted| self.need(scene, (wanted, it), target))
-        {
-            Some(Need::Nothing) | None => Need::Nothing,
-            Some(_) if trusted_name(view, id).is_none() => Need::Nothing,
-            Some(need) => need,
-        }
+        let config = config.digest();
+        let reported = release.wanted.reported(view, id);
+        candidate.is_current = release.wanted.matches(&reported, &config)
+            && self
+                .outweighing_failure(view, release, &release.target(view, id), &reported)
+                .is_none();
+        candidate.aim = aim(rollout, &config);
     }
-
-    /// What a selected node needs. A node that is no target yet has a default one with its id.
-    pub(super) fn need(&self, scene: &Scene<'_>, (wanted, it): (&Wanted, &Rollout), target: &Target) -> Need {
-        let (view, id) = (scene.view, target.device_id);
-        if let Some(rival) = self.rival(view, scene.evaluator, id) {
-            return Need::Settlement(rival.to_owned());
-        }
-        let config = match wanted.config(view, id) {
-            Ok((config, _)) => config.digest(),
-            Err(cause) => return Need::Help(cause),
-        };
-        let is_unchecked = target.state() == TargetState::Running || target.reason == reasons::CHECK_FAILED;
-        // Deliberate bug for the fault harness: a job's success counts for good, whatever the node reports later.
-        let is_assumed =
-            target.state() == TargetState::Succeeded && palyra_fault::planted("deployment-drift-ignored");
-        if is_assumed || (wanted.is_on(view, id, &config) && !is_unchecked) {
-            return Need::Nothing;
-        } else if target.state() == TargetState::Running {
-            return Need::Patience;
-        } else if let Some(obstacle) = obstacle(scene, wanted, it, id) {
-            return obstacle;
-        }
-        let has_waited = |factor: u64| {
-            scene.now
-                >= target
-                    .ended_at
-                    .saturating_add(scene.retry_ms.saturating_mul(factor))
-        };
-        // Deliberate bug for the fault harness: a node is tried without end.
-        let is_spent =
-            target.tries_at_aim >= limits::TRIES && !palyra_fault::planted("deployment-retries-unbounded");
-        match target.state() {
-            TargetState::Pending => Need::Patience,
-            _ if target.is_failure() && !it.is_complete() => Need::Decision,
-            _ if target.aim != aim(it, &config) || target.is_forgiven(scene.now) => Need::Turn,
-            TargetState::Succeeded if !has_waited(1) => Need::Time,
-            _ if is_spent => Need::Retry,
-            TargetState::Skipped | TargetState::Succeeded => Need::Turn,
-            _ if has_waited(BACKOFF.pow(target.tries_at_aim.clamp(1, limits::TRIES) - 1)) => Need::Turn,
-            _ => Need::Time,
-        }
-    }
-}
-
-/// What the node needs before a turn could start a job on it.
-fn obstacle(scene: &Scene<'_>, wanted: &Wanted, it: &Rollout, id: Id) -> Option<Need> {
-    let node = nodes::node(scene.view, id)?;
-    let (_, decision) = rights::decide(scene.view, scene.evaluator, it, &it.principal(scene.view), id)?;
-    let cause = match rollouts::readiness(scene.view, it, &node, wanted.content.declares(&it.pace.check)) {
-        _ if !decision.allowed => format!(
-            "the access policy denies it to {0}; see `palyra policy explain --as {0} --capability bundle.install \
-             --node NODE`",
-            it.owner
-        ),
-        Readiness::Ready | Readiness::Busy => return None,
-        Readiness::Skipped(reasons::CORDONED) => return Some(Need::Time),
-        _ if node.capability(&it.capability).is_none() => {
-            "the machine trusts no signer of bundles; its owner lists one in /etc/palyra/trusted-keys.toml"
-                .to_owned()
-        }
-        _ => format!(
-            "the machine does not offer the check {}, or that declares files",
-            it.pace.check
-        ),
-    };
-    Some(Need::Help(cause))
 }

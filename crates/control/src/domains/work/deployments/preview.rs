@@ -7,7 +7,8 @@ use palyra_state::rollouts::Selection;
 use palyra_state::vault::ServiceScope;
 use palyra_state::{Id, Read, approvals, deployments, nodes, vault};
 
-use super::plan::{Need, Plan, Scene};
+use super::need::Need;
+use super::plan::{Plan, Scene};
 use crate::base::selector::name_or_id;
 use crate::domains::work::rollouts::bundles::Reported;
 use crate::domains::work::rollouts::results::Names;
@@ -16,13 +17,12 @@ use crate::domains::work::rollouts::{bundles, pacing};
 
 /// Names a secret of which the node has a later value than the revision, as it may after a restore.
 fn older_secret(revision: &deployments::Revision, Reported { report, .. }: &Reported) -> Option<String> {
-    let is_later = |pin: &deployments::Pinned, source: &String| {
-        secret_of(source) == Some((&pin.name, pin.serial)) && set_at(source) > Some(pin.set_at)
-    };
-    let mut pins = revision.secrets.iter();
-    let name = &pins
-        .find(|pin| report.secrets.iter().any(|it| is_later(pin, it)))?
-        .name;
+    let older = revision.secrets.iter().find(|pin| {
+        report.secrets.iter().any(|source| {
+            secret_of(source) == Some((&pin.name, pin.serial)) && set_at(source) > Some(pin.set_at)
+        })
+    });
+    let name = &older?.name;
     Some(format!(
         "will go back to an earlier value of the secret {name}; to keep the later one, run `palyra secret set {name}`"
     ))
@@ -30,28 +30,34 @@ fn older_secret(revision: &deployments::Revision, Reported { report, .. }: &Repo
 
 /// The warnings about the plan's latest revision.
 pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
-    let (view, (wanted, _), name) = (scene.view, &plan.latest, &plan.it.name);
-    let (spec, mut groups) = (&wanted.revision.spec, BTreeMap::<String, Names>::new());
-    let (mut idle, mut is_empty) = (spec.overrides.clone(), true);
+    let view = scene.view;
+    let wanted = &plan.latest.wanted;
+    let name = &plan.deployment.name;
+    let spec = &wanted.revision.spec;
+    let mut groups = BTreeMap::<String, Names>::new();
+    let mut idle = spec.overrides.clone();
+    let mut is_empty = true;
     for (id, node) in plan.nodes(view) {
         is_empty = false;
         if !idle.is_empty() {
             let labels = nodes::operator_labels(view, id);
-            idle.retain(|it| {
-                it.device_id
-                    .map_or(!vault::has_all(&labels, &it.labels), |own| own != id)
+            idle.retain(|layer| {
+                layer
+                    .device_id
+                    .map_or(!vault::has_all(&labels, &layer.labels), |own| own != id)
             });
         }
         let reported = wanted.reported(view, id);
-        let outcome = match plan.latest_need(scene, id).1 {
+        let outcome = match plan.need(scene, &plan.latest, &plan.latest.target(view, id), &reported) {
             Need::Nothing => None,
-            Need::Help(cause) => Some(format!("cannot get it, because {cause}")),
-            Need::Settlement(other) => Some(format!(
+            Need::Blocked(cause) => Some(format!("cannot get it, because {cause}")),
+            Need::Conflict(other) => Some(format!(
                 "will stay unchanged, in conflict with the deployment {other}"
             )),
             _ => nodes::node(view, id).and_then(|node| bundles::outcome(&wanted.content, &node, &reported)),
         };
-        let is_unknown = plan.it.is_restored && nodes::node(view, id).is_some_and(|it| it.session.is_none());
+        let is_unknown =
+            plan.deployment.is_restored && nodes::node(view, id).is_some_and(|it| it.session.is_none());
         let unknown = is_unknown.then(|| "may go back, having reported nothing since the restore".to_owned());
         let secret = older_secret(&wanted.revision, &reported);
         for outcome in outcome.or(unknown).into_iter().chain(secret) {
@@ -63,24 +69,25 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
         idle.clear();
         all.push("no node matches the selector yet".to_owned());
     }
-    all.extend(idle.iter().take(5).map(|it| match it.device_id {
+    all.extend(idle.iter().take(5).map(|layer| match layer.device_id {
         Some(id) => format!(
             "the override for {} has no effect, because that is not selected",
             name_or_id(view, id)
         ),
         None => {
             let labels =
-                Vec::from_iter(it.labels.iter().map(|(name, value)| format!("{name}={value}"))).join(",");
+                Vec::from_iter(layer.labels.iter().map(|(name, value)| format!("{name}={value}"))).join(",");
             format!("no selected node has the operator label {labels}, which `palyra node label NODE {labels}` sets")
         }
     }));
     all.extend(selector_warnings(view, &spec.selector));
     all.extend(pacing::short_soak_warning(&spec.pace, scene.notice_ms).filter(|_| spec.pace.soak_ms > 0));
-    if approvals::rollout_needs_approval(view, 0, true) && plan.latest.1.approval_id.is_none() {
+    if approvals::rollout_needs_approval(view, 0, true) && plan.latest.rollout.approval_id.is_none() {
         all.push("each revision waits for a second person's approval: palyra approval ls".to_owned());
     }
     all.extend(
-        (!plan.it.paused.is_empty()).then(|| format!("it stays paused: palyra deployment resume {name}")),
+        (!plan.deployment.paused.is_empty())
+            .then(|| format!("it stays paused: palyra deployment resume {name}")),
     );
     all
 }
@@ -88,14 +95,17 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
 /// Explains that a deployment would undo a change of its bundle on one of these nodes, with the next command.
 pub(crate) fn claim(view: &dyn Read, bundle: &str, selection: &Selection) -> Option<(String, String)> {
     let mut all = deployments::all(view.whole()).into_iter();
-    all.find_map(|it| {
-        let is_active = it.bundle == bundle && it.paused.is_empty() && !it.rollouts(view.whole()).is_empty();
-        let (matcher, name) = (
-            is_active.then(|| Matcher::new(&it.selector, it.teams.as_ref()))?,
-            &it.name,
-        );
+    all.find_map(|deployment| {
+        let is_active = deployment.bundle == bundle
+            && deployment.paused.is_empty()
+            && !deployment.rollouts(view.whole()).is_empty();
+        let matcher = is_active.then(|| Matcher::new(&deployment.selector, deployment.teams.as_ref()))?;
+        let name = &deployment.name;
         let (_, node): (Id, _) = selected(view, selection).find(|(id, _)| matcher.matches(view, *id))?;
-        if view.teams().is_some_and(|own| !own.covers(it.teams.as_ref())) {
+        if view
+            .teams()
+            .is_some_and(|own| !own.covers(deployment.teams.as_ref()))
+        {
             let cause =
                 format!("a deployment outside your teams keeps {bundle} on {node}, and would undo this");
             return Some((cause, "ask an admin".to_owned()));
@@ -114,7 +124,8 @@ pub(crate) fn reach(view: &dyn Read, secret: &str) -> Vec<String> {
     let Some(scope) = vault::secret(view, secret).and_then(|it| it.service().cloned()) else {
         return Vec::new();
     };
-    let (all, mut names) = (Selection::default(), Names::default());
+    let all = Selection::default();
+    let mut names = Names::default();
     let matching = selected(view, &all).filter(|(id, _)| scope.reaches(&vault::Recipient::of(view, *id)));
     matching.for_each(|(_, name)| names.add(name));
     let mut notes = match names.count {
@@ -127,35 +138,70 @@ pub(crate) fn reach(view: &dyn Read, secret: &str) -> Vec<String> {
     let pushed = palyra_state::bundles::versions(view, &scope.bundle).into_iter();
     let declared = BTreeSet::from_iter(pushed.flat_map(|it| it.content.secrets));
     if !declared.contains(&scope.credential) {
-        let (
-            ServiceScope {
-                bundle, credential, ..
-            },
-            known,
-        ) = (&scope, Vec::from_iter(declared));
+        let ServiceScope {
+            bundle, credential, ..
+        } = &scope;
+        let known = Vec::from_iter(declared);
         notes.push(format!(
             "warning: no pushed version of {bundle} uses the credential {credential}; they use {known:?}"
         ));
     }
-    for it in deployments::all(view)
-        .into_iter()
-        .filter(|it| it.bundle == scope.bundle && it.teams.as_ref().is_none_or(|it| it.has(&scope.team)))
-    {
-        let (name, number) = (&it.name, it.latest);
-        let latest = deployments::revision(view, name, number).unwrap_or_default();
-        notes.push(
-            match it.active(view).map(|rollout| super::state_of(&it, &rollout).0) {
-                None => format!("the deployment {name} is stopped, so its machines keep the old value"),
-                _ if latest.secrets.iter().all(|it| it.name != secret) => {
-                    format!(
-                        "{} has no service with the credential {}",
-                        latest.spec.label(),
-                        scope.credential
-                    )
-                }
-                Some(state) => format!("revision {number} of the deployment {name} has it, and is {state}"),
-            },
-        );
+    for deployment in deployments::all(view) {
+        let is_of_team = deployment
+            .teams
+            .as_ref()
+            .is_none_or(|teams| teams.has(&scope.team));
+        if deployment.bundle == scope.bundle && is_of_team {
+            notes.push(delivery_note(view, &deployment, secret, &scope.credential));
+        }
     }
     notes
+}
+
+/// Says whether a deployment of the secret's bundle delivers its current value.
+fn delivery_note(
+    view: &dyn Read,
+    deployment: &deployments::Deployment,
+    secret: &str,
+    credential: &str,
+) -> String {
+    let name = &deployment.name;
+    let latest = deployments::revision(view, name, deployment.latest);
+    let Some((rollout, latest)) = deployment.active(view).zip(latest) else {
+        return format!("the deployment {name} is stopped, so its machines keep the old value");
+    };
+    if latest.secrets.iter().all(|pin| pin.name != secret) {
+        return format!(
+            "{} has no service with the credential {credential}",
+            latest.spec.label()
+        );
+    }
+    let (state, _) = super::state_of(deployment, &rollout);
+    format!(
+        "revision {} of the deployment {name} has it, and is {}",
+        latest.number,
+        state.as_str()
+    )
+}
+
+/// The warning for a job that stops a service of `bundle`, if a deployment keeps that bundle on one of these nodes.
+pub(crate) fn stop_warning(view: &dyn Read, bundle: &str, nodes: &[Id]) -> Option<String> {
+    let mut of_bundle = deployments::all(view.whole())
+        .into_iter()
+        .filter(|deployment| deployment.bundle == bundle);
+    let deployment = of_bundle.find(|deployment| {
+        let matcher = Matcher::new(&deployment.selector, deployment.teams.as_ref());
+        nodes.iter().any(|id| matcher.matches(view, *id))
+    })?;
+    let owner = if view
+        .teams()
+        .is_none_or(|own| own.covers(deployment.teams.as_ref()))
+    {
+        format!("the deployment {}", deployment.name)
+    } else {
+        "a deployment outside your teams".to_owned()
+    };
+    Some(format!(
+        "this stops a service of {owner}, which does not start it again; to start it, invoke service.start"
+    ))
 }

@@ -35,7 +35,7 @@ pub(crate) fn set_of(view: &dyn Read, asked: &wire::DeploymentSpec) -> Result<Se
     let Some((bundle, version)) = asked
         .bundle
         .split_once('@')
-        .filter(|it| !["", "latest"].contains(&&*name_of(it.1)))
+        .filter(|(_, version)| !["", "latest"].contains(&&*name_of(version)))
     else {
         let next = "write NAME@VERSION; `palyra bundle ls` lists the versions";
         return Err(Error::invalid(
@@ -45,7 +45,8 @@ pub(crate) fn set_of(view: &dyn Read, asked: &wire::DeploymentSpec) -> Result<Se
         ));
     };
     let content = bundles::find(view, bundle, version)?.content;
-    let (rules, start) = (Rules::decode(&content.settings), start(view, asked)?);
+    let rules = Rules::decode(&content.settings);
+    let start = start(view, asked)?;
     let overrides = asked
         .overrides
         .iter()
@@ -117,42 +118,49 @@ fn start(view: &dyn Read, asked: &wire::DeploymentSpec) -> Result<rollouts::Star
             "add -l SELECTOR or --all",
         ),
     ];
-    if let Some((field, _, cause, next)) = refusals.into_iter().find(|it| it.1) {
+    if let Some((field, _, cause, next)) = refusals.into_iter().find(|(_, applies, ..)| *applies) {
         return Err(Error::invalid(field, cause, next));
     }
     if rollout.waves.is_empty() {
         rollout.waves = WAVES.map(str::to_owned).into();
     }
-    (rollout.capability, rollout.until_ms) = (INSTALL.to_owned(), rollouts::limits::UNTIL_MAX);
+    INSTALL.clone_into(&mut rollout.capability);
+    rollout.until_ms = rollouts::limits::UNTIL_MAX;
     start_of(view, &rollout)
 }
 
 fn checked(field: &'static str, content: &Content, rules: &Rules, given: &Map) -> Result<Map, Error> {
-    let check = |(name, value): (&String, &String)| match rules.accept(name.trim(), &value.as_str().into()) {
-        Ok(Value::String(text)) => Ok((name.trim().to_owned(), text)),
-        Ok(other) => Ok((name.trim().to_owned(), other.to_string())),
-        Err(why) => {
-            let next = "correct it, or remove it with --unset KEY; [settings] in bundle.toml has the rules";
-            Err(Error::invalid(
-                field,
-                format!("in {}, {}", content.label(), palyra_host::text::shorten(&why)),
-                next,
-            ))
-        }
-    };
-    given.iter().map(check).collect()
+    let mut settings = Map::new();
+    for (name, value) in given {
+        let text = match rules.accept(name.trim(), &value.as_str().into()) {
+            Ok(Value::String(text)) => text,
+            Ok(other) => other.to_string(),
+            Err(why) => {
+                let cause = format!("in {}, {}", content.label(), palyra_host::text::shorten(&why));
+                let next =
+                    "correct it, or remove it with --unset KEY; [settings] in bundle.toml has the rules";
+                return Err(Error::invalid(field, cause, next));
+            }
+        };
+        settings.insert(name.trim().to_owned(), text);
+    }
+    Ok(settings)
+}
+
+/// Whether this names a label, and neither a fact nor a negation.
+fn is_label(name: &str) -> bool {
+    !name.is_empty() && !name.starts_with(facts::PREFIX) && !name.ends_with('!')
 }
 
 fn override_of(
     view: &dyn Read,
     content: &Content,
     rules: &Rules,
-    it: &wire::Override,
+    asked: &wire::Override,
 ) -> Result<Override, Error> {
-    let (labels, node) = (labels::trimmed("overrides", &it.labels)?, it.node.trim());
-    let is_label =
-        |name: &String| !name.is_empty() && !name.starts_with(facts::PREFIX) && !name.ends_with('!');
-    if labels.is_empty() == node.is_empty() || !labels.keys().all(is_label) {
+    let labels = labels::trimmed("overrides", &asked.labels)?;
+    let node = asked.node.trim();
+    if labels.is_empty() == node.is_empty() || !labels.keys().all(|name| is_label(name)) {
         let cause = "each needs either a node, or operator labels with their values";
         return Err(Error::invalid(
             "overrides",
@@ -173,20 +181,12 @@ fn override_of(
     Ok(Override {
         labels,
         device_id,
-        settings: checked("overrides", content, rules, &it.settings)?,
+        settings: checked("overrides", content, rules, &asked.settings)?,
     })
 }
 
 /// The spec that [`set_of`] turns into this one.
 pub(crate) fn wire_of(view: &dyn Read, name: &str, spec: &Spec) -> wire::DeploymentSpec {
-    let layer = |it: &Override| wire::Override {
-        labels: it.labels.clone(),
-        node: it
-            .device_id
-            .map(|id| selector::name_or_id(view, id))
-            .unwrap_or_default(),
-        settings: it.settings.clone(),
-    };
     let mut rollout = RolloutSpec {
         capability: String::new(),
         input: bytes::Bytes::new(),
@@ -195,13 +195,32 @@ pub(crate) fn wire_of(view: &dyn Read, name: &str, spec: &Spec) -> wire::Deploym
         ..spec_of(&spec.start(&Content::default()))
     };
     let usual = rollouts::Pace::unlimited();
-    rollout.max_in_flight *= u32::from(rollout.max_in_flight != usual.max_in_flight);
-    rollout.silence_ms *= u64::from(rollout.silence_ms != usual.silence_ms);
+    if rollout.max_in_flight == usual.max_in_flight {
+        rollout.max_in_flight = 0;
+    }
+    if rollout.silence_ms == usual.silence_ms {
+        rollout.silence_ms = 0;
+    }
     wire::DeploymentSpec {
         name: name.to_owned(),
         bundle: spec.label(),
         rollout: Some(rollout),
         settings: spec.settings.clone(),
-        overrides: spec.overrides.iter().map(layer).collect(),
+        overrides: spec
+            .overrides
+            .iter()
+            .map(|layer| wire_override(view, layer))
+            .collect(),
+    }
+}
+
+fn wire_override(view: &dyn Read, layer: &Override) -> wire::Override {
+    wire::Override {
+        labels: layer.labels.clone(),
+        node: layer
+            .device_id
+            .map(|id| selector::name_or_id(view, id))
+            .unwrap_or_default(),
+        settings: layer.settings.clone(),
     }
 }

@@ -1,27 +1,47 @@
-//! The state of a deployment, of its revisions and of its nodes, for the calls that show them.
-
-use std::collections::{BTreeMap, BTreeSet};
+//! The state of a deployment ([`DeploymentState`]) and of each of its nodes ([`NodeStatus`]), and their sums.
 
 use palyra_proto::deployment::v1 as wire;
-use palyra_state::deployments::{self, Deployment, Revision, limits};
-use palyra_state::rollouts::{self, Rollout, State, Target, TargetState};
-use palyra_state::{Id, Read, approvals, nodes};
+use palyra_state::deployments::Deployment;
+use palyra_state::rollouts::{Rollout, State, Target};
+use palyra_state::{Condition, Id, Read, approvals, nodes};
 
-use super::plan::{Need, Plan, Scene};
+use super::health::{Health, answerable_rollouts, is_changed_by};
+use super::need::Need;
+use super::plan::{Plan, Scene};
 use super::spec::wire_of;
-use crate::base::error::Error;
-use crate::base::selector;
-use crate::domains::work::rollouts::info::{count, waits_for};
+use crate::domains::work::rollouts::bundles::Reported;
+use crate::domains::work::rollouts::info::waits_for;
 use crate::domains::work::rollouts::selection::{fleet, trusted_name};
 
-/// The most nodes, and the most groups, in a response.
-const LISTED: usize = 1_000;
-/// The longest cause of a node's state, in bytes.
-const CAUSE: usize = 600;
+/// The progress of a deployment's latest revision.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DeploymentState {
+    AwaitingApproval,
+    Rolling,
+    Complete,
+    Paused,
+    Stopped,
+}
 
-/// The state of a node, in the order of a list.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Standing {
+impl DeploymentState {
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            DeploymentState::AwaitingApproval => "awaiting_approval",
+            DeploymentState::Rolling => "rolling",
+            DeploymentState::Complete => "complete",
+            DeploymentState::Paused => "paused",
+            DeploymentState::Stopped => "stopped",
+        }
+    }
+
+    pub(crate) fn is_halted(self) -> bool {
+        matches!(self, DeploymentState::Paused | DeploymentState::Stopped)
+    }
+}
+
+/// Whether a node has the latest revision.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SyncState {
     Conflict,
     Stuck,
     Behind,
@@ -29,265 +49,177 @@ pub(super) enum Standing {
     Current,
 }
 
-impl Standing {
-    fn as_str(self) -> &'static str {
-        ["conflict", "stuck", "behind", "offline", "current"][self as usize]
+impl SyncState {
+    /// A node is available if it is connected and not cordoned.
+    fn of(need: &Need, is_available: bool) -> SyncState {
+        match need {
+            Need::Conflict(_) => SyncState::Conflict,
+            Need::ManualRetry | Need::RetriesExhausted => SyncState::Stuck,
+            _ if !is_available => SyncState::Offline,
+            Need::Blocked(_) => SyncState::Stuck,
+            Need::Nothing => SyncState::Current,
+            Need::Wave | Need::JobResult | Need::Requeue | Need::RetryDelay | Need::Uncordon => {
+                SyncState::Behind
+            }
+        }
     }
 
-    fn count(self, it: &mut wire::NodeCounts) {
-        it.total += 1;
-        *[
-            &mut it.conflict,
-            &mut it.stuck,
-            &mut it.behind,
-            &mut it.offline,
-            &mut it.current,
-        ][self as usize] += 1;
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            SyncState::Conflict => "conflict",
+            SyncState::Stuck => "stuck",
+            SyncState::Behind => "behind",
+            SyncState::Offline => "offline",
+            SyncState::Current => "current",
+        }
+    }
+}
+
+/// Everything that the views show of one selected node, from one reading of its facts.
+pub(super) struct NodeStatus {
+    pub(super) name: String,
+    /// The node's part in the latest revision's rollout.
+    pub(super) target: Target,
+    pub(super) reported: Reported,
+    pub(super) need: Need,
+    pub(super) state: SyncState,
+    pub(super) health: Health,
+    /// Whether the node is failing, and one of the [`answerable_rollouts`] has changed it.
+    pub(super) is_failing_changed: bool,
+}
+
+impl NodeStatus {
+    pub(super) fn add_to(&self, counts: &mut wire::NodeCounts) {
+        counts.total += 1;
+        match self.state {
+            SyncState::Conflict => counts.conflict += 1,
+            SyncState::Stuck => counts.stuck += 1,
+            SyncState::Behind => counts.behind += 1,
+            SyncState::Offline => counts.offline += 1,
+            SyncState::Current => counts.current += 1,
+        }
+        match self.health.condition {
+            Condition::Failing => counts.failing += 1,
+            Condition::Stopped => counts.stopped += 1,
+            Condition::Unknown => counts.unknown += 1,
+            Condition::Working => counts.working += 1,
+        }
+        if self.is_failing_changed {
+            counts.failing_changed += 1;
+        }
     }
 }
 
 /// The state of a deployment whose latest revision has this rollout, and the reason.
-pub(crate) fn state_of(it: &Deployment, latest: &Rollout) -> (&'static str, String) {
+pub(crate) fn state_of(deployment: &Deployment, latest: &Rollout) -> (DeploymentState, String) {
     match latest.state() {
         State::Stopping | State::Succeeded | State::Failed | State::Cancelled => {
-            ("stopped", latest.reason.clone())
+            (DeploymentState::Stopped, latest.reason.clone())
         }
-        _ if !it.paused.is_empty() => ("paused", it.paused.clone()),
-        _ if !latest.reason.is_empty() => ("paused", latest.reason.clone()),
+        _ if !deployment.paused.is_empty() => (DeploymentState::Paused, deployment.paused.clone()),
+        _ if !latest.reason.is_empty() => (DeploymentState::Paused, latest.reason.clone()),
         State::AwaitingApproval => {
-            let id = latest.approval_id.unwrap_or_default();
+            let verb = latest
+                .approval_id
+                .map_or("ls".to_owned(), |id| format!("describe {id}"));
             (
-                "awaiting_approval",
-                format!("a second person runs `palyra approval describe {id}`"),
+                DeploymentState::AwaitingApproval,
+                format!("a second person runs `palyra approval {verb}`"),
             )
         }
-        _ if latest.is_complete() => ("complete", String::new()),
-        _ => ("rolling", String::new()),
+        _ if latest.is_complete() => (DeploymentState::Complete, String::new()),
+        _ => (DeploymentState::Rolling, String::new()),
     }
 }
 
 impl Plan {
     /// The trusted nodes that the latest revision selects, with their names.
     pub(super) fn nodes<'a>(&'a self, view: &'a dyn Read) -> impl Iterator<Item = (Id, String)> {
-        let selected = fleet(view, None).filter(move |id| self.selects(view, &self.latest.1, *id));
+        let selected = fleet(view, None).filter(move |id| self.latest.wanted.matcher.matches(view, *id));
         selected.filter_map(move |id| Some((id, trusted_name(view, id)?)))
     }
 
-    /// The node's part in the latest revision, and what it needs for that.
-    pub(super) fn latest_need(&self, scene: &Scene<'_>, device_id: Id) -> (Target, Need) {
-        let (wanted, rollout) = &self.latest;
-        let target = rollouts::target(scene.view, rollout.id, device_id);
-        let target = target.unwrap_or(Target {
-            device_id,
-            ..Target::default()
-        });
-        let need = self.need(scene, (wanted, rollout), &target);
-        (target, need)
-    }
-
-    fn standing(&self, scene: &Scene<'_>, id: Id) -> Standing {
-        match self.latest_need(scene, id).1 {
-            Need::Settlement(_) => Standing::Conflict,
-            Need::Decision | Need::Retry => Standing::Stuck,
-            _ if nodes::node(scene.view, id).is_none_or(|it| it.session.is_none() || it.cordon.is_some()) => {
-                Standing::Offline
+    /// The status of each of [`Plan::nodes`].
+    pub(super) fn statuses<'a>(&'a self, scene: &'a Scene<'_>) -> impl Iterator<Item = NodeStatus> {
+        let view = scene.view;
+        // Finding these reads every revision, which is needed only if a node is failing.
+        let answerable = std::cell::LazyCell::new(move || answerable_rollouts(view, &self.deployment.name));
+        self.nodes(view).map(move |(id, name)| {
+            let target = self.latest.target(view, id);
+            let reported = self.latest.wanted.reported(view, id);
+            let need = self.need(scene, &self.latest, &target, &reported);
+            let connected = nodes::node(view, id).filter(|node| node.session.is_some());
+            let health = Health::new(connected.is_some(), &reported);
+            NodeStatus {
+                state: SyncState::of(&need, connected.is_some_and(|node| node.cordon.is_none())),
+                is_failing_changed: health.condition == Condition::Failing
+                    && is_changed_by(view, &answerable, id),
+                name,
+                target,
+                reported,
+                need,
+                health,
             }
-            Need::Help(_) => Standing::Stuck,
-            Need::Nothing => Standing::Current,
-            Need::Patience | Need::Turn | Need::Time => Standing::Behind,
-        }
-    }
-
-    fn cause(&self, scene: &Scene<'_>, id: Id) -> String {
-        let ((target, need), name) = (self.latest_need(scene, id), &self.it.name);
-        let error = target
-            .output
-            .and_then(|key| rollouts::output(scene.view, self.latest.1.id, key)?.error);
-        let mut last = match error {
-            _ if !target.is_failure() => "its files, version or settings have changed".to_owned(),
-            Some(error) => error.message,
-            None => target.reason.replace('_', " "),
-        };
-        last.truncate(last.floor_char_boundary(CAUSE));
-        match need {
-            Need::Nothing => String::new(),
-            Need::Patience if target.state() == TargetState::Running => "its job is running".to_owned(),
-            Need::Time if nodes::node(scene.view, id).is_some_and(|it| it.cordon.is_some()) => {
-                "it is cordoned".to_owned()
-            }
-            Need::Turn | Need::Time if target.tries > 0 && self.latest.1.state() != State::Running => last,
-            Need::Turn | Need::Time if target.tries > 0 => format!("{last}; it gets another try"),
-            Need::Patience | Need::Turn | Need::Time => "it waits for its turn".to_owned(),
-            Need::Decision => last,
-            Need::Retry => format!(
-                "after {} tries: {last}; then: palyra deployment retry {name}",
-                limits::TRIES
-            ),
-            Need::Help(cause) => cause,
-            Need::Settlement(other) if other == palyra_state::teams::NOT_SHOWN => {
-                "a deployment outside your teams selects it too; change your selector, or ask an admin"
-                    .to_owned()
-            }
-            Need::Settlement(other) => {
-                format!("the deployment {other} selects it too; change one of the selectors")
-            }
-        }
+        })
     }
 }
 
-/// Describes a deployment, and passes each of its nodes to `visit`.
-pub(super) fn info(
-    scene: &Scene<'_>,
-    plan: &Plan,
-    visit: &mut dyn FnMut((Id, String), Standing),
-) -> wire::DeploymentInfo {
-    let (it, (wanted, rollout), mut nodes) = (&plan.it, &plan.latest, wire::NodeCounts::default());
-    for node in plan.nodes(scene.view) {
-        let standing = plan.standing(scene, node.0);
-        standing.count(&mut nodes);
-        visit(node, standing);
-    }
-    let (mut state, mut reason) = state_of(it, rollout);
+/// Describes a deployment, with the numbers of its nodes.
+pub(super) fn info(scene: &Scene<'_>, plan: &Plan) -> wire::DeploymentInfo {
+    let mut counts = wire::NodeCounts::default();
+    plan.statuses(scene).for_each(|node| node.add_to(&mut counts));
+    info_with(scene, plan, counts)
+}
+
+/// Like [`info`], for nodes that are already counted.
+pub(super) fn info_with(scene: &Scene<'_>, plan: &Plan, nodes: wire::NodeCounts) -> wire::DeploymentInfo {
+    let deployment = &plan.deployment;
+    let rollout = &plan.latest.rollout;
+    let is_stored = rollout.id != Id::ZERO;
     let counts = rollout.counts;
     let is_unproved =
         rollout.has_begun && counts.pending + counts.running + counts.proved + nodes.behind == 0;
-    if state == "rolling" && rollout.id == Id::ZERO && approvals::rollout_needs_approval(scene.view, 0, true)
-    {
-        state = "awaiting_approval";
-    } else if ["rolling", "complete"].contains(&state) && nodes.total == 0 {
-        "no node matches the selector".clone_into(&mut reason);
-    } else if state == "rolling" && is_unproved {
-        "no node that it changes has succeeded yet".clone_into(&mut reason);
-    } else if state == "rolling" && rollout.id != Id::ZERO {
-        let waits =
-            Some(waits_for(scene.view, rollout, scene.now, scene.wall_ms)).filter(|it| !it.is_empty());
-        reason = waits.map(|it| format!("it waits for {it}")).unwrap_or_default();
+    let (mut state, mut reason) = state_of(deployment, rollout);
+    match state {
+        DeploymentState::Rolling if !is_stored && approvals::rollout_needs_approval(scene.view, 0, true) => {
+            state = DeploymentState::AwaitingApproval;
+        }
+        DeploymentState::Rolling | DeploymentState::Complete if nodes.total == 0 => {
+            "no node matches the selector".clone_into(&mut reason);
+        }
+        DeploymentState::Rolling if is_unproved => {
+            "no node that it changes has succeeded yet".clone_into(&mut reason);
+        }
+        DeploymentState::Rolling if is_stored => {
+            let awaited = waits_for(scene.view, rollout, scene.now, scene.wall_ms);
+            if !awaited.is_empty() {
+                reason = format!("it waits for {awaited}");
+            }
+        }
+        _ => {}
     }
     wire::DeploymentInfo {
-        name: it.name.clone(),
-        state: state.to_owned(),
-        reason: Vec::from_iter([reason].into_iter().filter(|it| !it.is_empty()).chain(plan.gap())).join("; "),
-        revision: it.latest,
-        completed_revision: it.completed,
-        spec: Some(wire_of(scene.view, &it.name, &wanted.revision.spec)),
+        name: deployment.name.clone(),
+        state: state.as_str().to_owned(),
+        reason: join([reason].into_iter().chain(plan.gap())),
+        revision: deployment.latest,
+        completed_revision: deployment.completed,
+        spec: Some(wire_of(
+            scene.view,
+            &deployment.name,
+            &plan.latest.wanted.revision.spec,
+        )),
         nodes: Some(nodes),
-        rollout: Some(rollout.id)
-            .filter(|id| *id != Id::ZERO)
-            .map(|id| id.to_string())
-            .unwrap_or_default(),
-    }
-}
-
-fn secrets(it: &Revision) -> Vec<String> {
-    it.secrets
-        .iter()
-        .map(|it| format!("{}@{}", it.name, it.version))
-        .collect()
-}
-
-/// How a revision differs from the one before it.
-fn changes(old: &Revision, new: &Revision) -> Vec<String> {
-    let (before, after, mut all) = (&old.spec, &new.spec, Vec::new());
-    all.extend(
-        (before.version != after.version).then(|| format!("version {} -> {}", before.version, after.version)),
-    );
-    let names = BTreeSet::from_iter(before.settings.keys().chain(after.settings.keys())).into_iter();
-    for name in names.filter(|it| before.settings.get(*it) != after.settings.get(*it)) {
-        all.push(
-            after
-                .settings
-                .get(name)
-                .map_or(format!("unset {name}"), |value| format!("{name}={value}")),
-        );
-    }
-    let others = [
-        ("selector", before.selector != after.selector),
-        ("overrides", before.overrides != after.overrides),
-        ("pace", before.pace != after.pace),
-    ];
-    all.extend(others.into_iter().filter(|it| it.1).map(|it| it.0.to_owned()));
-    match Vec::from_iter(new.secrets.iter().filter(|it| !old.secrets.contains(it)))[..] {
-        [] => {}
-        [one] => all.push(format!("secret {}@{}", one.name, one.version)),
-        ref many => all.push(count(many.len() as u32, "secret")),
-    }
-    all
-}
-
-fn history(view: &dyn Read, info: &wire::DeploymentInfo) -> Vec<wire::RevisionInfo> {
-    let all = deployments::revisions(view, &info.name);
-    let describe = |(at, it): (usize, &Revision)| wire::RevisionInfo {
-        number: it.number,
-        spec: Some(wire_of(view, &info.name, &it.spec)),
-        by: it.author.to_string(),
-        created_at_ms: it.created_at,
-        completed_at_ms: it.completed_at,
-        reason: it.reason.clone(),
-        state: match it.completed_at {
-            _ if it.number == info.revision => info.state.clone(),
-            0 => "superseded".to_owned(),
-            _ => "complete".to_owned(),
+        rollout: if is_stored {
+            rollout.id.to_string()
+        } else {
+            String::new()
         },
-        secrets: secrets(it),
-        rollout: it.rollout_id.to_string(),
-        changes: all[..at].last().map(|old| changes(old, it)).unwrap_or_default(),
-    };
-    all.iter().enumerate().rev().map(describe).collect()
+        held: Some(!deployment.paused.is_empty()),
+    }
 }
 
-pub(super) fn describe(
-    scene: &Scene<'_>,
-    it: Deployment,
-    request: &wire::GetDeploymentRequest,
-) -> Result<wire::GetDeploymentResponse, Error> {
-    let (view, plan) = (scene.view, Plan::of(scene.view, it));
-    let label = Some(request.group_by.trim())
-        .filter(|it| !it.is_empty())
-        .unwrap_or("site");
-    let only = Some(request.node.trim()).filter(|it| !it.is_empty());
-    let only = only.map(|it| selector::node(view, it)).transpose()?;
-    let (mut groups, mut listed) = (BTreeMap::<String, wire::NodeCounts>::new(), BTreeSet::new());
-    let info = info(scene, &plan, &mut |(id, name), standing| {
-        let value = nodes::labels(view, id).remove(label).unwrap_or_default();
-        standing.count(groups.entry(value).or_default());
-        if only.map_or(request.all_nodes || standing != Standing::Current, |only| {
-            only == id
-        }) {
-            listed.insert((standing, name, id));
-        }
-        if listed.len() > LISTED {
-            listed.pop_last();
-        }
-    });
-    let wanted = &plan.latest.0;
-    let node = |(standing, name, id): (Standing, String, Id)| wire::NodeState {
-        device_id: id.to_string(),
-        name,
-        state: standing.as_str().to_owned(),
-        version: wanted
-            .reported(view, id)
-            .version
-            .map(String::from)
-            .unwrap_or_default(),
-        cause: plan.cause(scene, id),
-        settings: wanted
-            .revision
-            .spec
-            .settings_of(id, &nodes::operator_labels(view, id)),
-    };
-    let mut groups = Vec::from_iter(groups.into_iter().map(|(value, it)| wire::Group {
-        value,
-        nodes: Some(it),
-    }));
-    if groups.len() > LISTED {
-        groups.sort_by_key(|it| it.nodes.is_some_and(|it| it.current == it.total));
-        groups.truncate(LISTED);
-    }
-    Ok(wire::GetDeploymentResponse {
-        revisions: history(view, &info),
-        deployment: Some(info),
-        groups,
-        nodes: listed.into_iter().map(node).collect(),
-        read: None,
-    })
+/// Joins the clauses that are not empty.
+pub(super) fn join(clauses: impl IntoIterator<Item = String>) -> String {
+    Vec::from_iter(clauses.into_iter().filter(|clause| !clause.is_empty())).join("; ")
 }

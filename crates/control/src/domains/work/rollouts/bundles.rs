@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use palyra_bundle::{ANY, Report, Version};
 use palyra_state::bundles::Content;
-use palyra_state::names::{BUNDLE_CAPABILITIES, INSTALL, ROLLBACK, UNINSTALL, UPGRADE};
+use palyra_state::names::{AGENT, BUNDLE_CAPABILITIES, INSTALL, KEYS, ROLLBACK, UNINSTALL, UPGRADE};
 use palyra_state::rollouts::{self, Rollout, Selection, Start};
 use palyra_state::{Feature, Id, Read, cluster, facts, nodes};
 use serde::Deserialize;
@@ -40,7 +40,12 @@ pub(crate) struct Reported {
 
 impl Reported {
     pub(crate) fn of(view: &dyn Read, id: Id, name: &str) -> Reported {
-        let values = nodes::reported_facts(view, id).values;
+        Reported::among(&nodes::reported_facts(view, id), name)
+    }
+
+    /// Like [`Reported::of`], for facts that are already decoded.
+    pub(crate) fn among(reported: &nodes::Facts, name: &str) -> Reported {
+        let values = &reported.values;
         let state = values.get(&[facts::STATE, name].concat());
         Reported {
             version: values.get(&facts::bundle(name)).and_then(|it| it.parse().ok()),
@@ -135,6 +140,15 @@ pub(crate) fn downgrade(view: &dyn Read, job: &palyra_state::dispatch::Submit) -
     let own = Versions::new(&job.capability, &job.payload, "")?;
     let (has, wanted) = (own.on(view, job.device_id)?, own.limit?);
     (has > wanted && cluster::has(view, Feature::OrderedChanges)).then_some((has, wanted))
+}
+
+/// The warning about a [`downgrade`].
+pub(super) fn downgrade_warning(view: &dyn Read, job: &palyra_state::dispatch::Submit) -> Option<String> {
+    let (has, wanted) = downgrade(view, job)?;
+    let data = data_note(&Versions::new(&job.capability, &job.payload, "")?.input.name);
+    Some(format!(
+        "this job asks the node to go back from {has} to {wanted}{data}"
+    ))
 }
 
 /// Whether the rollout installs the bundle that declares its check.
@@ -292,7 +306,10 @@ pub(super) fn findings(view: &dyn Read, start: &Start) -> (Vec<String>, Vec<Stri
             }
             (None, Some(has)) if start.capability != UNINSTALL && Some(&has) != wanted.as_ref() => {
                 undone
-                    .entry(format!("will go back from {has}"))
+                    .entry(format!(
+                        "will go back from {has}{}",
+                        data_note(&versions.input.name)
+                    ))
                     .or_default()
                     .add(name);
             }
@@ -322,12 +339,24 @@ pub(crate) fn outcome(content: &Content, node: &nodes::Node, reported: &Reported
             "will fail, because {label} needs an agent of version {oldest} or later"
         ))
     } else {
-        going_back(&label, &content.version.parse().ok()?, reported)
+        going_back(content, reported)
+    }
+}
+
+/// The end of a sentence about going back to an older version, which may be unable to read a newer one's data.
+fn data_note(bundle: &str) -> &'static str {
+    if [AGENT, KEYS].contains(&bundle) {
+        ""
+    } else {
+        " (the application's data stay as they are now)"
     }
 }
 
 /// What a node does with a version that is older than one that it has had.
-fn going_back(label: &str, wanted: &Version, Reported { version, report }: &Reported) -> Option<String> {
+fn going_back(content: &Content, Reported { version, report }: &Reported) -> Option<String> {
+    let wanted: &Version = &content.version.parse().ok()?;
+    let label = content.label();
+    let data = data_note(&content.name);
     let highest = report
         .highest
         .as_ref()
@@ -336,9 +365,11 @@ fn going_back(label: &str, wanted: &Version, Reported { version, report }: &Repo
     let newer = version.as_ref().filter(|it| *it > wanted);
     match (&report.highest, &report.kept) {
         _ if version.as_ref() == Some(wanted) => None,
-        (_, Some(kept)) if kept == wanted => newer.map(|it| format!("will go back from {it} to {label}")),
+        (_, Some(kept)) if kept == wanted => {
+            newer.map(|it| format!("will go back from {it} to {label}{data}"))
+        }
         (None, _) => Some(format!(
-            "will be downgraded from {highest} if {label} is the previous version, and fail otherwise"
+            "will be downgraded from {highest} if {label} is the previous version, and fail otherwise{data}"
         )),
         _ => Some(format!(
             "will refuse {label} (N1265), which is older than {highest} and no longer kept. Pack the old files with a \

@@ -12,6 +12,7 @@ use palyra_state::{Feature, Id, Read, cluster};
 use serde::Deserialize;
 
 use super::info::count;
+use crate::domains::work::deployments::preview::stop_warning;
 
 /// The most overlapping rollouts that a preview names.
 const NAMED: usize = 5;
@@ -123,6 +124,18 @@ impl<'a> Change<'a> {
             }
             _ => Subject::Capability,
         }
+    }
+
+    /// The bundle whose service this change stops. Its units are named `palyra-app-BUNDLE.SERVICE`.
+    pub(super) fn stopped_bundle(&self) -> Option<String> {
+        if self.capability != SERVICE_STOP {
+            return None;
+        }
+        let Subject::Unit(unit) = self.subject() else {
+            return None;
+        };
+        let label = unit.strip_prefix("palyra-app-")?;
+        label.split('.').next().map(str::to_owned)
     }
 
     /// Whether the rollout has the same capability, input and files.
@@ -254,8 +267,10 @@ fn order_in(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<String>) {
              unless you run `palyra rollout cancel {name}`"
         ),
     };
-    let downgrade = super::bundles::downgrade(view, job)
-        .map(|(has, wanted)| format!("this job asks the node to go back from {has} to {wanted}"));
+    let downgrade = super::bundles::downgrade_warning(view, job);
+    let stop = change
+        .stopped_bundle()
+        .and_then(|bundle| stop_warning(view, &bundle, &[job.device_id]));
     let claim = super::bundles::claim_of_job(view, job).map(|it| it.0);
     let warnings = found
         .into_iter()
@@ -263,6 +278,7 @@ fn order_in(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<String>) {
         .map(warn)
         .chain(downgrade)
         .chain(claim)
+        .chain(stop)
         .collect();
     (if supersedes { overlaps } else { Vec::new() }, warnings)
 }

@@ -4,6 +4,7 @@
 //! to the rollouts of that time. Every search is bounded.
 
 use bytes::Bytes;
+use palyra_state::bundles::service_output;
 use palyra_state::dispatch::{Dispatch, Effect, Priority, State};
 use palyra_state::rollouts::{self, Membership, Rollout, Target, reasons};
 use palyra_state::{Code, Id, Read, Reject, tables};
@@ -80,10 +81,14 @@ fn rebuild(view: &dyn Read, it: &Rollout, target: &Target, job: Id) -> Finished 
     let is_check = !it.pace.check.is_empty() && check_reasons.contains(&target.reason.as_str());
     // The target keeps the output of a check only if the check failed.
     let has_output = !is_check || target.reason == reasons::CHECK_FAILED;
-    let [output, log_tail] = [target.output, target.log_tail].map(|key| {
+    let [mut output, log_tail] = [target.output, target.log_tail].map(|key| {
         let key = key.filter(|_| has_output);
         key.and_then(stored).unwrap_or_default()
     });
+    if is_check {
+        // After a check without a result, the target still has the result of the job before it.
+        output.bytes = service_output::remove(&it.capability, output.bytes);
+    }
     let state = match target.reason.as_str() {
         "" | reasons::UNCHECKED => State::Succeeded,
         reasons::SILENT if !is_check => State::Succeeded,

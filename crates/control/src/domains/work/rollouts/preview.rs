@@ -18,6 +18,7 @@ use crate::base::error::Error;
 use crate::base::selector::device_label;
 use crate::components::evaluator::Evaluator;
 use crate::control::Control;
+use crate::domains::work::deployments::preview::stop_warning;
 
 /// The outcome of a node that would get the job at its turn.
 const READY: &str = "ready";
@@ -269,6 +270,9 @@ pub(crate) fn obstacle(
 /// Returns the warnings and notes about versions, the selector and other rollouts. They need no policy decisions.
 pub(super) fn findings(view: &dyn Read, start: &Start, selected: &[Id]) -> (Vec<String>, Vec<String>) {
     let (mut warnings, notes) = bundles::findings(view, start);
+    if let Some(bundle) = Change::of_start(start).stopped_bundle() {
+        warnings.extend(stop_warning(view, &bundle, selected));
+    }
     warnings.extend(selection::selector_warnings(view, &start.selection.selector));
     warnings.extend(Change::of_start(start).warnings(view, selected));
     warnings.extend(pacing::open_rollout_warning(view, start, selected));

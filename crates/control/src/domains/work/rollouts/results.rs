@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use palyra_platform as platform;
 use palyra_proto::common::v1::PageInfo;
 use palyra_proto::rollout::v1 as wire;
-use palyra_state::rollouts::{self, Target, TargetState, limits, reasons};
+use palyra_state::bundles::service_output;
+use palyra_state::rollouts::{self, Rollout, Target, TargetState, limits, reasons};
 use palyra_state::{Digest, Id, Read};
 use prost::Message as _;
 
@@ -15,6 +16,7 @@ use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::pages::{page_size, page_start};
 use crate::base::selector;
+use crate::base::viewer::is_viewer;
 use crate::control::Control;
 
 /// The most node names in a group.
@@ -66,9 +68,20 @@ fn reason(target: &Target) -> &str {
     }
 }
 
+/// A rollout whose results a caller reads.
+#[derive(Clone, Copy)]
+struct Source<'a> {
+    rollout: &'a Rollout,
+    is_for_viewer: bool,
+}
+
 /// Reads a stored result. An output that is incomplete, or longer than `limit`, becomes a JSON string with its start.
-pub(super) fn result(view: &dyn Read, id: Id, key: Digest, limit: usize) -> Option<wire::TargetResult> {
-    let stored = rollouts::output(view, id, key)?;
+fn result(view: &dyn Read, source: Source<'_>, key: Digest, limit: usize) -> Option<wire::TargetResult> {
+    let stored = if source.is_for_viewer {
+        service_output::public_output(view, source.rollout, key)?
+    } else {
+        rollouts::output(view, source.rollout.id, key)?
+    };
     let error = stored.error.unwrap_or_default();
     let start = stored.bytes.slice(..stored.bytes.len().min(limit));
     let truncated = start.len() < stored.size as usize;
@@ -89,9 +102,10 @@ pub(super) fn result(view: &dyn Read, id: Id, key: Digest, limit: usize) -> Opti
     })
 }
 
-fn target_info(view: &dyn Read, id: Id, target: Target, omit_result: bool) -> wire::TargetInfo {
+fn target_info(view: &dyn Read, source: Source<'_>, target: Target, omit_result: bool) -> wire::TargetInfo {
+    let id = source.rollout.id;
     let key = target.output.filter(|_| !omit_result);
-    let mut result = key.and_then(|key| result(view, id, key, usize::MAX));
+    let mut result = key.and_then(|key| result(view, source, key, usize::MAX));
     if let Some((result, key)) = result.as_mut().zip(target.log_tail) {
         result.log_tail = rollouts::output(view, id, key).unwrap_or_default().bytes;
     }
@@ -113,7 +127,8 @@ fn target_info(view: &dyn Read, id: Id, target: Target, omit_result: bool) -> wi
     }
 }
 
-fn group(view: &dyn Read, id: Id, limit: usize) -> wire::GroupRolloutResultsResponse {
+fn group(view: &dyn Read, source: Source<'_>, limit: usize) -> wire::GroupRolloutResultsResponse {
+    let id = source.rollout.id;
     let mut groups: BTreeMap<(TargetState, String, Option<Digest>), Names> = BTreeMap::new();
     // Equal errors form one group, whatever else the programs printed. The first result with an error stands for all.
     let (mut stands_for, mut by_error, mut mixed) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
@@ -131,7 +146,7 @@ fn group(view: &dyn Read, id: Id, limit: usize) -> wire::GroupRolloutResultsResp
         groups.entry(key).or_default().add(target.name);
     }
     let result = |key| {
-        let mut it = result(view, id, key, GROUP_OUTPUT)?;
+        let mut it = result(view, source, key, GROUP_OUTPUT)?;
         if mixed.contains(&key) || (it.truncated && !it.error_code.is_empty()) {
             (it.output, it.size, it.truncated) = Default::default();
         }
@@ -176,6 +191,7 @@ fn state_of(word: &str) -> Result<TargetState, Error> {
 fn list(
     view: &dyn Read,
     request: &wire::ListRolloutTargetsRequest,
+    is_for_viewer: bool,
 ) -> Result<(Vec<wire::TargetInfo>, String), Error> {
     // Besides the states, `offline` selects the pending targets whose node is not connected.
     let is_offline = |word: &&String| text::word(word) == reasons::OFFLINE;
@@ -218,7 +234,11 @@ fn list(
             let next = last.device_id.clone();
             return Ok((page, next));
         }
-        let info = target_info(view, it.id, target, request.omit_results);
+        let source = Source {
+            rollout: &it,
+            is_for_viewer,
+        };
+        let info = target_info(view, source, target, request.omit_results);
         bytes += info.encoded_len();
         page.push(info);
     }
@@ -229,7 +249,7 @@ impl Control {
     /// Groups a rollout's targets by equal results, largest group first.
     pub async fn group_rollout_results(
         &self,
-        _: &Caller,
+        caller: &Caller,
         request: wire::GroupRolloutResultsRequest,
     ) -> Result<wire::GroupRolloutResultsResponse, Error> {
         let (view, read) = self.read(request.read).await?;
@@ -239,21 +259,30 @@ impl Control {
             0 => GROUPS.0,
             asked => asked.min(GROUPS.1),
         };
+        let is_for_viewer = is_viewer(caller);
+        let grouped = platform::blocking(move || {
+            let source = Source {
+                rollout: &it,
+                is_for_viewer,
+            };
+            group(&view, source, limit)
+        });
         Ok(wire::GroupRolloutResultsResponse {
             rollout,
             read: Some(read),
-            ..platform::blocking(move || group(&view, it.id, limit)).await
+            ..grouped.await
         })
     }
 
     /// Returns one page of a rollout's targets, in device id order.
     pub async fn list_rollout_targets(
         &self,
-        _: &Caller,
+        caller: &Caller,
         request: wire::ListRolloutTargetsRequest,
     ) -> Result<wire::ListRolloutTargetsResponse, Error> {
         let (view, read) = self.read(request.read).await?;
-        let (targets, next) = platform::blocking(move || list(&view, &request)).await?;
+        let is_for_viewer = is_viewer(caller);
+        let (targets, next) = platform::blocking(move || list(&view, &request, is_for_viewer)).await?;
         Ok(wire::ListRolloutTargetsResponse {
             targets,
             page: Some(PageInfo {

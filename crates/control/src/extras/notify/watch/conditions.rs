@@ -61,6 +61,16 @@ pub(super) const HEALTH: Condition = Condition {
     ],
     path: "/health",
 };
+pub(super) const DEPLOYMENTS: Condition = Condition {
+    events: [
+        (
+            names::DEPLOYMENT_FAILING,
+            "nodes of deployments are failing or stopped",
+        ),
+        (names::DEPLOYMENT_RECOVERED, "nodes of deployments work again"),
+    ],
+    path: "/deployments",
+};
 pub(super) const SCHEDULES: Condition = Condition {
     events: [
         (names::SCHEDULE_FAILING, "schedules are failing"),

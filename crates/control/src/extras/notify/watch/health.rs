@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palyra_proto::check::v1::CheckInfo;
+use palyra_state::bundles::service_output;
 use palyra_state::labels::Selector;
 use palyra_state::notify::{Format, Severity};
 use palyra_state::rollouts::{self, Rollout, TargetState};
@@ -204,7 +205,7 @@ impl Round<'_> {
                 Some((rollout, target)) if has_failed(&target) => {
                     let output = target
                         .output
-                        .and_then(|key| rollouts::output(view, rollout.id, key))
+                        .and_then(|key| service_output::public_output(view, rollout, key))
                         .unwrap_or_default();
                     let printed = String::from_utf8_lossy(&output.bytes[..output.bytes.len().min(120)]);
                     let cause = output.error.map_or(target.reason, |it| it.message);
