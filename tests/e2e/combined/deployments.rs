@@ -90,7 +90,7 @@ fn settings_reach_each_node_and_a_bad_one_undoes_itself() {
         .exits(0, "3 of 3 current");
     site.shows("n3", "port:8");
     site.run("deployment history app")
-        .exits(0, "2*app@1*superseded*greeting=bad");
+        .exits(0, "2*app@1*superseded*yes*greeting=bad");
 }
 
 #[test]

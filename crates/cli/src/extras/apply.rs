@@ -352,7 +352,7 @@ impl Apply {
             failure = failure.or(Some(code).filter(|code| *code != 0));
             if global.out().format.is_table() {
                 // A closed pipe must not hide a failure.
-                drop(deployment::view::outcome(global.out(), &answer));
+                drop(deployment::view::outcome(global.out(), &answer, code));
             }
         }
         failure.map_or(Ok(()), |code| Err(Failure::Silent(code)))

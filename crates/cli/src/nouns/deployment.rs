@@ -5,7 +5,7 @@ pub(crate) mod view;
 pub(crate) mod wait;
 
 use clap::{Args, Subcommand};
-use palyra_client::Client;
+use palyra_client::{Class, Client};
 use palyra_proto::deployment::v1 as wire;
 use palyra_types::Feature;
 
@@ -28,7 +28,7 @@ pub(crate) enum Verb {
     /// List the deployments, with the numbers of their nodes
     #[command(visible_alias = "list", after_help = "Example:\n  palyra deployment ls")]
     Ls,
-    /// Show a deployment by site, and the nodes that are not current
+    /// Show a deployment by site, and the nodes that are not current or not working
     #[command(visible_aliases = ["get", "show", "status"], after_help = "Example:\n  palyra deployment describe till")]
     Describe {
         /// The deployment's name
@@ -36,10 +36,10 @@ pub(crate) enum Verb {
         /// Count the nodes by this label. Default: site
         #[arg(long, value_name = "LABEL")]
         by: Option<String>,
-        /// Also list the current nodes
+        /// Also list the nodes that are current and working
         #[arg(long)]
         all: bool,
-        /// List only this node, with its settings
+        /// List only this node, with its settings and its service's output after a failure
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
     },
@@ -51,8 +51,8 @@ pub(crate) enum Verb {
     },
     /// Wait until every connected node has a revision
     #[command(after_help = "Example:\n  palyra deployment wait till --timeout 30m\n\n\
-        Exits with 7 if the deployment pauses, 11 if the revision is superseded, 12 if a node is stuck, and 13 at \
-        the timeout.")]
+        Exits with 7 if the deployment pauses, 11 if the revision is superseded, 12 if a node is stuck or the \
+        application is failing on a node that the revision changed, and 13 at the timeout.")]
     Wait {
         /// The deployment's name
         name: String,
@@ -171,20 +171,31 @@ impl Proceeding {
         } else if !preview.warnings.is_empty() && !self.yes {
             confirm("the preview has warnings", "the same command")?;
         }
-        let seen = preview
-            .deployment
-            .unwrap_or_default()
-            .revision
-            .saturating_sub(preview.changed.into());
+        let mut seen = required(&preview.deployment)?.revision;
+        if preview.changed {
+            // The preview shows the revision that the change would add.
+            seen = seen.saturating_sub(1);
+        }
         finish(global, client, &call(Some(seen)).await?, self.no_wait).await
     }
 }
 
 async fn finish(global: &Global, client: &Client, change: &wire::DeploymentChange, no_wait: bool) -> Result {
     match change.deployment.as_ref().filter(|_| !no_wait) {
-        Some(it) => wait::run(global, client, &it.name, Some(it.revision)).await,
+        Some(info) => wait::run(global, client, &info.name, Some(info.revision)).await,
         None => view::change(global.out(), change),
     }
+}
+
+/// The deployment in a response, which only the response to a removal lacks.
+fn required(deployment: &Option<wire::DeploymentInfo>) -> Result<&wire::DeploymentInfo> {
+    deployment.as_ref().ok_or_else(|| {
+        Failure::local(
+            Class::Internal,
+            "the response has no deployment",
+            "see the replica's log",
+        )
+    })
 }
 
 async fn get(client: &Client, name: &str) -> Result<wire::GetDeploymentResponse> {
@@ -210,7 +221,8 @@ async fn dispatch(global: &Global, client: &Client, verb: Verb) -> Result {
         Verb::Set(it) => it.run(global, client).await,
         Verb::Ls => view::list(out, client.list_deployments(Default::default()).await?),
         Verb::Describe { name, by, all, node } => {
-            let (group_by, node) = (by.unwrap_or("site".to_owned()), node.unwrap_or_default());
+            let group_by = by.unwrap_or("site".to_owned());
+            let node = node.unwrap_or_default();
             let request = wire::GetDeploymentRequest {
                 name,
                 read: None,
@@ -258,11 +270,8 @@ async fn dispatch(global: &Global, client: &Client, verb: Verb) -> Result {
         }
         Verb::Rm { which, yes } => {
             if !yes {
-                let name = get(client, &which.name)
-                    .await?
-                    .deployment
-                    .unwrap_or_default()
-                    .name;
+                let stored = get(client, &which.name).await?;
+                let name = &required(&stored.deployment)?.name;
                 let effect =
                     format!("{name} and its history will be removed, and its machines keep the bundle");
                 confirm(&effect, &format!("palyra deployment rm {name} --yes"))?;

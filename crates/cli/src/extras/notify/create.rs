@@ -27,8 +27,8 @@ pub(super) const HELP: &str = "Example:
 
 Events:
   By default: node.offline, node.degraded, node.unhealthy, schedule.failing, rollout.paused, deployment.stuck,
-  approval.waiting, worker.quarantined, backup.failing, certificate.expiring, replica.lost, receiver.failing and
-  cluster.alive.
+  deployment.failing, approval.waiting, worker.quarantined, backup.failing, certificate.expiring, replica.lost,
+  receiver.failing and cluster.alive.
   The end of a reported problem, such as node.online, is sent too.
   On request: cluster.degraded, job.failed and rollout.finished. A pattern such as 'node.*' or '*' selects several.";
 

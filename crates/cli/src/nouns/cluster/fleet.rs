@@ -51,6 +51,7 @@ view! {
         nodes_mcp_failing: u64,
         nodes_degraded: u64,
         nodes_unhealthy: u64,
+        deployments_failing: u64,
         oldest_approval_age_ms: u64,
         jobs_awaiting_mediation: u64,
         failed_jobs: u64,

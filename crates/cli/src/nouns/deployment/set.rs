@@ -85,7 +85,7 @@ fn override_for<'a>(
     }
     let at = all
         .iter()
-        .position(|it| it.labels == new.labels && it.node.eq_ignore_ascii_case(&new.node));
+        .position(|layer| layer.labels == new.labels && layer.node.eq_ignore_ascii_case(&new.node));
     let at = at.unwrap_or_else(|| {
         all.push(new);
         all.len() - 1
@@ -94,29 +94,30 @@ fn override_for<'a>(
 }
 
 impl Set {
+    fn not_set(&self, key: &str) -> Failure {
+        Failure::usage(
+            format!("{key:?} is not set there"),
+            format!("palyra deployment describe {}", self.which.name),
+        )
+    }
+
     fn change(&self, spec: &mut wire::DeploymentSpec) -> Result {
-        let missing = |key: &str| {
-            Failure::usage(
-                format!("{key:?} is not set there"),
-                format!("palyra deployment describe {}", self.which.name),
-            )
-        };
         spec.name.clone_from(&self.which.name);
         spec.bundle = self.bundle.clone().unwrap_or(spec.bundle.clone());
         for key in &self.unset {
             let layers = spec
                 .overrides
                 .iter_mut()
-                .map(|it| &mut it.settings)
+                .map(|layer| &mut layer.settings)
                 .chain([&mut spec.settings]);
-            if layers.filter_map(|it| it.remove(key.trim())).count() == 0 {
-                return Err(missing(key));
+            if layers.filter_map(|layer| layer.remove(key.trim())).count() == 0 {
+                return Err(self.not_set(key));
             }
         }
         for [scope, key] in self.unset_for.as_chunks().0 {
             override_for(&mut spec.overrides, scope)?
                 .remove(key.trim())
-                .ok_or_else(|| missing(key))?;
+                .ok_or_else(|| self.not_set(key))?;
         }
         for typed in &self.settings {
             spec.settings.extend([pair(typed, "--set")?]);
@@ -126,7 +127,8 @@ impl Set {
         }
         let rollout = spec.rollout.get_or_insert_default();
         if self.all || !self.labels.is_empty() {
-            (rollout.all, rollout.selector) = (self.all, selector(&self.labels));
+            rollout.all = self.all;
+            rollout.selector = selector(&self.labels);
         }
         self.pace.fill(rollout);
         rollout.zone = zone_name(self.zone.clone().unwrap_or(rollout.zone.clone()))?;
@@ -141,7 +143,7 @@ impl Set {
         };
         let stored = match client.get_deployment(request).await {
             Err(error) if error.class == Class::NotFound && self.bundle.is_some() => Default::default(),
-            found => found?.deployment.unwrap_or_default(),
+            found => super::required(&found?.deployment)?.clone(),
         };
         let mut spec = stored.spec.filter(|_| !self.replace).unwrap_or_default();
         self.change(&mut spec)?;

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use palyra_proto::deployment::v1 as wire;
+use palyra_types::Condition;
 
+use super::required;
 use crate::shared::failure::Result;
-use crate::shared::output::table::{Field, column, text, wide};
+use crate::shared::output::table::{Field, column, harmless_with_tabs, text, wide};
 use crate::shared::output::time::{Moment, span};
-use crate::shared::output::{Out, Source};
+use crate::shared::output::{Out, Source, note};
 
 fn spec(it: &Option<wire::DeploymentSpec>) -> wire::DeploymentSpec {
     it.clone().unwrap_or_default()
@@ -33,6 +35,10 @@ const DEPLOYMENTS: &[Field<wire::DeploymentInfo>] = &[
     column("STUCK").cell(|it, _| it.nodes.unwrap_or_default().stuck.to_string()),
     column("CONFLICT").cell(|it, _| it.nodes.unwrap_or_default().conflict.to_string()),
     column("OFFLINE").cell(|it, _| it.nodes.unwrap_or_default().offline.to_string()),
+    column("WORKING").cell(|it, _| it.nodes.unwrap_or_default().working.to_string()),
+    column("FAILING").cell(|it, _| it.nodes.unwrap_or_default().failing.to_string()),
+    column("STOPPED").cell(|it, _| it.nodes.unwrap_or_default().stopped.to_string()),
+    column("UNKNOWN").cell(|it, _| it.nodes.unwrap_or_default().not_known().to_string()),
     text("SELECTOR").cell(|it, _| selector(it)),
     wide("REASON").cell(|it, _| it.reason.clone()),
 ];
@@ -44,14 +50,20 @@ const GROUPS: &[Field<wire::Group>] = &[
     column("STUCK").cell(|it, _| it.nodes.unwrap_or_default().stuck.to_string()),
     column("CONFLICT").cell(|it, _| it.nodes.unwrap_or_default().conflict.to_string()),
     column("OFFLINE").cell(|it, _| it.nodes.unwrap_or_default().offline.to_string()),
+    column("WORKING").cell(|it, _| it.nodes.unwrap_or_default().working.to_string()),
+    column("FAILING").cell(|it, _| it.nodes.unwrap_or_default().failing.to_string()),
+    column("STOPPED").cell(|it, _| it.nodes.unwrap_or_default().stopped.to_string()),
+    column("UNKNOWN").cell(|it, _| it.nodes.unwrap_or_default().not_known().to_string()),
 ];
 
 const NODES: &[Field<wire::NodeState>] = &[
     column("NODE").cell(|it, _| it.name.clone()),
     column("STATE").cell(|it, _| it.state.clone()),
     column("VERSION").cell(|it, _| it.version.clone()),
+    column("HEALTH").cell(|it, _| health(it).as_str().to_owned()),
+    wide("DIGEST").cell(|it, _| it.digest.clone()),
     wide("SETTINGS").cell(|it, _| pairs(&it.settings, " ")),
-    text("CAUSE").cell(|it, _| it.cause.clone()),
+    text("CAUSE").cell(|it, _| causes(it)),
 ];
 
 const REVISIONS: &[Field<wire::RevisionInfo>] = &[
@@ -60,30 +72,70 @@ const REVISIONS: &[Field<wire::RevisionInfo>] = &[
     column("STATE").cell(|it, _| it.state.clone()),
     column("CREATED").cell(|it, now| Moment(it.created_at_ms).to_text(now)),
     column("BY").cell(|it, _| it.by.clone()),
+    column("FAILED").cell(|it, _| if it.failed { "yes" } else { "" }.to_owned()),
     wide("SECRETS").cell(|it, _| it.secrets.join(" ")),
     text("CHANGES").cell(|it, _| it.changes.join(", ")),
     text("REASON").cell(|it, _| it.reason.clone()),
 ];
 
-/// The numbers of nodes, as in `3 current, 1 offline`.
-pub(super) fn counts(it: &wire::DeploymentInfo) -> String {
-    let it = it.nodes.unwrap_or_default();
-    let others = [
-        (it.behind, "behind"),
-        (it.stuck, "stuck"),
-        (it.conflict, "in conflict"),
-        (it.offline, "offline"),
-    ];
-    let others = others
-        .iter()
-        .filter(|it| it.0 > 0)
-        .map(|(count, state)| format!(", {count} {state}"));
-    format!(
-        "{} of {} current{}",
-        it.current,
-        it.total,
-        String::from_iter(others)
-    )
+/// A replica before 0.5 sends no health, which reads as [`Condition::Unknown`].
+pub(super) fn health(node: &wire::NodeState) -> Condition {
+    Condition::parse(&node.health)
+}
+
+/// The causes of a node's health and state. If the state has a cause, that of an unknown health adds nothing.
+fn causes(node: &wire::NodeState) -> String {
+    match health(node) {
+        _ if node.cause.is_empty() => node.health_cause.clone(),
+        Condition::Failing | Condition::Stopped => format!("{}; {}", node.health_cause, node.cause),
+        Condition::Unknown | Condition::Working => node.cause.clone(),
+    }
+}
+
+/// Formats the counts that are not zero, each after a comma.
+fn further_counts(counts: &[(u32, &str)]) -> String {
+    let present = counts.iter().filter(|(count, _)| *count > 0);
+    present.map(|(count, word)| format!(", {count} {word}")).collect()
+}
+
+/// The numbers of nodes by state, as in `3 of 4 current, 1 offline`.
+pub(super) fn counts(info: &wire::DeploymentInfo) -> String {
+    let nodes = info.nodes.unwrap_or_default();
+    let others = further_counts(&[
+        (nodes.behind, "behind"),
+        (nodes.stuck, "stuck"),
+        (nodes.conflict, "in conflict"),
+        (nodes.offline, "offline"),
+    ]);
+    format!("{} of {} current{others}", nodes.current, nodes.total)
+}
+
+/// The numbers of nodes by health, as in `3 working, 1 failing`.
+pub(super) fn health_counts(info: &wire::DeploymentInfo) -> String {
+    let nodes = info.nodes.unwrap_or_default();
+    let others = further_counts(&[
+        (nodes.failing, "failing"),
+        (nodes.stopped, "stopped"),
+        (nodes.not_known(), "not known"),
+    ]);
+    format!("{} working{others}", nodes.working)
+}
+
+/// A service's last output under a heading, if the response has any. The margin sets it off from Palyra's own lines.
+pub(super) fn service_output(answer: &wire::GetDeploymentResponse) -> Option<String> {
+    let node = answer.nodes.iter().find(|node| !node.service_output.is_empty())?;
+    let lines = String::from_iter(node.service_output.lines().map(|line| format!("  | {line}\n")));
+    Some(harmless_with_tabs(&format!(
+        "\nlast output of the service on {}:\n{lines}",
+        node.name
+    )))
+}
+
+fn print_service_output(out: Out, answer: &wire::GetDeploymentResponse) -> Result {
+    match service_output(answer) {
+        Some(text) if out.format.is_table() => out.write(&text),
+        _ => Ok(()),
+    }
 }
 
 fn summary(it: &wire::DeploymentInfo) -> Vec<(&'static str, String)> {
@@ -94,6 +146,7 @@ fn summary(it: &wire::DeploymentInfo) -> Vec<(&'static str, String)> {
         ("state", it.state.clone()),
         ("reason", it.reason.clone()),
         ("nodes", counts(it)),
+        ("health", health_counts(it)),
     ]
 }
 
@@ -135,36 +188,41 @@ fn with_nodes(
     Ok(())
 }
 
-/// Prints the end of a wait, with the nodes that have a problem.
-pub(crate) fn outcome(out: Out, answer: &wire::GetDeploymentResponse) -> Result {
+/// Prints the end of a wait that exits with `code`, with the nodes that have a problem.
+pub(crate) fn outcome(out: Out, answer: &wire::GetDeploymentResponse, code: u8) -> Result {
     let mut answer = answer.clone();
-    answer
-        .nodes
-        .retain(|it| !out.format.is_table() || ["stuck", "conflict"].contains(&it.state.as_str()));
-    with_nodes(
-        out,
-        &answer,
-        &[],
-        &summary(&answer.deployment.clone().unwrap_or_default()),
-    )
+    if out.format.is_table() {
+        answer.nodes.retain(|node| {
+            matches!(node.state.as_str(), "stuck" | "conflict") || health(node) == Condition::Failing
+        });
+    }
+    with_nodes(out, &answer, &[], &summary(required(&answer.deployment)?))?;
+    if code != 0 {
+        print_service_output(out, &answer)?;
+    }
+    Ok(())
 }
 
-fn pace(it: &palyra_proto::rollout::v1::RolloutSpec) -> String {
-    let time = |ms: u64| if ms > 0 { span(ms) } else { String::new() };
-    let in_flight = Some(it.max_in_flight).filter(|it| *it > 0);
+/// Formats a duration; empty if it is not set.
+fn time(ms: u64) -> String {
+    if ms > 0 { span(ms) } else { String::new() }
+}
+
+fn pace(rollout: &palyra_proto::rollout::v1::RolloutSpec) -> String {
+    let in_flight = Some(rollout.max_in_flight).filter(|limit| *limit > 0);
     let options = [
-        ("waves", it.waves.join(",")),
-        ("soak", time(it.soak_ms)),
-        ("check", it.check.clone()),
-        ("max-failures", it.max_failures.clone()),
+        ("waves", rollout.waves.join(",")),
+        ("soak", time(rollout.soak_ms)),
+        ("check", rollout.check.clone()),
+        ("max-failures", rollout.max_failures.clone()),
         ("max-in-flight", in_flight.iter().map(u32::to_string).collect()),
-        ("per-label", it.per_label.clone()),
-        ("window", it.window.clone()),
-        ("zone", it.zone.clone()),
-        ("deadline", time(it.timeout_ms)),
-        ("silence-timeout", time(it.silence_ms)),
+        ("per-label", rollout.per_label.clone()),
+        ("window", rollout.window.clone()),
+        ("zone", rollout.zone.clone()),
+        ("deadline", time(rollout.timeout_ms)),
+        ("silence-timeout", time(rollout.silence_ms)),
     ];
-    let given = options.iter().filter(|it| !it.1.is_empty());
+    let given = options.iter().filter(|(_, value)| !value.is_empty());
     Vec::from_iter(given.map(|(name, value)| format!("--{name} {value}"))).join(" ")
 }
 
@@ -173,33 +231,35 @@ pub(super) fn describe(
     asked: &wire::GetDeploymentRequest,
     answer: &wire::GetDeploymentResponse,
 ) -> Result {
-    let it = answer.deployment.clone().unwrap_or_default();
-    let (spec, mut facts) = (spec(&it.spec), summary(&it));
-    let earlier =
-        (it.completed_revision != it.revision && it.completed_revision > 0).then_some(it.completed_revision);
-    facts.extend(earlier.map(|it| ("last completed", it.to_string())));
-    facts.push(("selector", selector(&it)));
-    facts.push(("pace", spec.rollout.as_ref().map(pace).unwrap_or_default()));
+    let info = required(&answer.deployment)?;
+    let spec = spec(&info.spec);
+    let mut facts = summary(info);
+    if info.completed_revision != info.revision && info.completed_revision > 0 {
+        facts.push(("last completed", info.completed_revision.to_string()));
+    }
+    facts.push(("selector", selector(info)));
+    facts.extend(spec.rollout.as_ref().map(|rollout| ("pace", pace(rollout))));
     facts.push(("settings", pairs(&spec.settings, " ")));
-    let layer = |it: &wire::Override| {
-        format!(
-            "{}{}: {}",
-            pairs(&it.labels, ","),
-            it.node,
-            pairs(&it.settings, " ")
-        )
-    };
-    facts.extend(spec.overrides.iter().map(|it| ("for", layer(it))));
-    facts.extend(
-        answer
-            .revisions
-            .first()
-            .map(|it| ("secrets", it.secrets.join(", "))),
-    );
-    let own = answer.nodes.first().filter(|_| !asked.node.is_empty());
-    facts.extend(own.map(|it| ("node's settings", pairs(&it.settings, " "))));
-    // A table may cut a cause short.
-    facts.extend(own.map(|it| ("cause", it.cause.clone())));
+    for layer in &spec.overrides {
+        let labels = pairs(&layer.labels, ",");
+        facts.push((
+            "for",
+            format!("{labels}{}: {}", layer.node, pairs(&layer.settings, " ")),
+        ));
+    }
+    if let Some(latest) = answer.revisions.first() {
+        facts.push(("secrets", latest.secrets.join(", ")));
+    }
+    for node in &answer.unselected_nodes {
+        facts.push(("not selected", format!("{}: {}", node.name, node.cause)));
+    }
+    if let Some(node) = answer.nodes.first().filter(|_| !asked.node.is_empty()) {
+        facts.push(("node's settings", pairs(&node.settings, " ")));
+        facts.push(("node's digest", node.digest.clone()));
+        // A table may cut a cause short.
+        facts.push(("cause", node.cause.clone()));
+        facts.push(("health cause", node.health_cause.clone()));
+    }
     let mut groups = answer.groups.clone();
     groups.retain(|_| asked.node.is_empty() && answer.groups.iter().any(|it| !it.value.is_empty()));
     for group in &mut groups {
@@ -210,5 +270,23 @@ pub(super) fn describe(
             format!("{label}={}", group.value)
         };
     }
-    with_nodes(out, answer, &groups, &facts)
+    with_nodes(out, answer, &groups, &facts)?;
+    if !asked.node.is_empty() {
+        return print_service_output(out, answer);
+    }
+    let listed = answer
+        .nodes
+        .iter()
+        .filter(|node| health(node) == Condition::Unknown)
+        .count();
+    let unlisted = info
+        .nodes
+        .map_or(0, |nodes| nodes.not_known())
+        .saturating_sub(listed as u32);
+    if unlisted > 0 && !asked.all_nodes && out.format.is_table() {
+        note(&format!(
+            "not listed: {unlisted} whose health is not known; add --all"
+        ));
+    }
+    Ok(())
 }
