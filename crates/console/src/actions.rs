@@ -143,7 +143,7 @@ impl Action {
             (Damage::None, _) => "",
         };
         Button {
-            label: self.label,
+            label: self.label.to_owned(),
             to: given.at(&format!("do/{}", self.name)),
             style,
             off,
@@ -253,6 +253,9 @@ impl Action {
         let pattern = self.pattern(&request);
         let command = fill(&pattern, &shown);
         let mut submit = self.control(visit, &Params::default());
+        if let Some(label) = &found.submit_label {
+            submit.label = visible(label);
+        }
         if submit.off.is_empty() {
             submit.off = visible(&found.obstacle);
         }

@@ -7,7 +7,7 @@ pub(crate) mod browsers;
 mod bundles;
 mod cluster;
 mod connections;
-mod deployments;
+pub(crate) mod deployments;
 mod diagnosis;
 pub(crate) mod egress;
 mod files;
@@ -70,7 +70,7 @@ async fn route(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> {
         ("rollouts", "") => rollouts::list(visit, view).await,
         ("rollouts", id) => rollouts::one(visit, id, view).await,
         ("deployments", "") => deployments::list(visit).await,
-        ("deployments", name) => deployments::one(visit, name).await,
+        ("deployments", name) => deployments::one(visit, name, view).await,
         ("approvals", "") => approvals::page(visit, view).await,
         ("keys", "") => keys::list(visit).await,
         ("keys", name) => keys::one(visit, name, view).await,

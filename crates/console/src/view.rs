@@ -258,7 +258,7 @@ pub(crate) struct Field {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Button {
-    pub(crate) label: &'static str,
+    pub(crate) label: String,
     pub(crate) to: String,
     /// `main`, `danger`, or empty.
     pub(crate) style: &'static str,
@@ -365,7 +365,7 @@ pub(crate) fn tone(state: &str) -> &'static str {
     match state {
         "online" | "succeeded" | "trusted" | "active" | "available" | "allowed" | "approved"
         | "completed" | "follower" | "signs" | "closed" | "changed" | "true" | "intact" | "ready"
-        | "attested" | "stored" | "current" | "complete" => "good",
+        | "attested" | "stored" | "current" | "complete" | "working" => "good",
         "leader" | "dispatched" | "running" | "leased" | "granted" | "busy" | "open" | "selecting"
         | "rolling" => "busy",
         "suspect"

@@ -1,6 +1,7 @@
 //! Renders pages from prepared API responses. The tests in a browser are in `tests/e2e/console`.
 #![allow(clippy::unwrap_used)]
 
+mod deployments;
 mod overview;
 mod sentences;
 

@@ -27,6 +27,38 @@ fn look(desk: &Console, name: &str) {
     }
 }
 
+/// Deploys version 2, and then a greeting that fails its trial.
+fn change_version_and_setting(desk: &Console) {
+    let browser = &desk.browser;
+    desk.act("change-version", &[("version", "9")]);
+    browser.sees("#s-refused", "app");
+    desk.open(1, "do/change-version?name=app");
+    desk.send(&[("version", "2")]);
+    browser.sees("#submit", "Deploy app@2 as revision 2");
+    browser.sees("#s-warnings", "site=oslo");
+    look(desk, "change-version");
+    desk.send(&[]);
+    browser.sees("#s-history", "version 1 -> 2");
+    let done = desk.hands.ask(&["deployment", "wait", "app"]);
+    // The form has kept the selector, the pace, the settings and the overrides.
+    assert_eq!(
+        done["revisions"][0]["changes"],
+        serde_json::json!(["version 1 -> 2"])
+    );
+    desk.act("change-setting", &[("setting", "greeting"), ("value", "bad")]);
+    browser.sees("#s-preview", "set greeting=bad");
+    desk.send(&[]);
+}
+
+/// A confirmation is refused if another revision was made after its preview.
+fn outdated_preview_is_refused(desk: &Console) {
+    desk.act("change-setting", &[("setting", "greeting"), ("value", "late")]);
+    desk.browser.sees("#s-preview", "set greeting=late");
+    palyra(desk, "deployment set app --set greeting=first --yes", &[]);
+    desk.send(&[]);
+    desk.browser.sees("#s-refused", "E2921");
+}
+
 #[test]
 #[ignore = "needs a browser and other tools: ./tests/run console"]
 fn deployment_is_shown_live_and_managed() {
@@ -59,14 +91,9 @@ fn deployment_is_shown_live_and_managed() {
     browser.sees("#s-settings", MARKUP);
     browser.sees("#s-settings", "greeting=hei");
 
-    palyra(&desk, "deployment set app --bundle app@2 --yes", &[]);
-    palyra(
-        &desk,
-        "deployment set app --set greeting=bad --yes --no-wait",
-        &[],
-    );
+    change_version_and_setting(&desk);
     browser.sees("#head", "paused");
-    browser.sees("#s-nodes-that-are-not-current", MARKUP);
+    browser.sees("#s-nodes", MARKUP);
     look(&desk, "deployment");
     browser.click("#s-history td a");
     browser.sees("h1", "app-r3");
@@ -93,6 +120,7 @@ fn deployment_is_shown_live_and_managed() {
     browser.sees("#s-warnings", "will go back from 2 to app@1");
     desk.send(&[]);
     browser.sees("#head", "complete");
+    outdated_preview_is_refused(&desk);
     desk.open(1, "journal?action_prefix=deployment.");
     browser.sees("#s-list", "resumed the deployment");
 

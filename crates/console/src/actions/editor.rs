@@ -1,8 +1,9 @@
-//! Forms whose choices and initial values come from the cluster: tasks, models, rules and receivers.
+//! Forms whose choices and initial values come from the cluster: tasks, models, rules, receivers and deployments.
 //!
 //! Each kind has a function that builds its [`Editor`] from the typed values, and one that builds its API request. A
 //! form that is shown again keeps everything that the user typed or chose, even if the cluster cannot be read.
 
+mod deployment;
 mod egress;
 mod models;
 mod policy;
@@ -13,9 +14,9 @@ mod task;
 pub(crate) use task::follow_up;
 
 use super::table::{
-    ADD_BUDGET, ADD_EXPORT, ADD_PROJECT, ADD_PROVIDER, ADD_RECEIVER, ALLOW_EGRESS, CONTINUE_TASK,
-    EDIT_BUDGET, EDIT_EGRESS, EDIT_POLICY, EDIT_PROJECT, EDIT_PROVIDER, EXPLAIN_POLICY, START_TASK,
-    TEST_EGRESS,
+    ADD_BUDGET, ADD_EXPORT, ADD_PROJECT, ADD_PROVIDER, ADD_RECEIVER, ALLOW_EGRESS, CHANGE_SETTING,
+    CHANGE_VERSION, CONTINUE_TASK, EDIT_BUDGET, EDIT_EGRESS, EDIT_POLICY, EDIT_PROJECT, EDIT_PROVIDER,
+    EXPLAIN_POLICY, START_TASK, TEST_EGRESS,
 };
 use super::{Action, Outcome};
 use crate::pages;
@@ -24,7 +25,9 @@ use crate::view::{Body, Button, Page, Section};
 use crate::visit::{Failure, Result, Visit, refusal};
 use crate::words::visible;
 
-static ACTIONS: [&Action; 15] = [
+static ACTIONS: [&Action; 17] = [
+    &CHANGE_VERSION,
+    &CHANGE_SETTING,
     &START_TASK,
     &CONTINUE_TASK,
     &ADD_PROVIDER,
@@ -196,6 +199,7 @@ async fn form(visit: &Visit<'_>, action: &Action, given: &Params, request_id: &s
     let mut editor = match action.name {
         "start-task" => task::start(visit, given).await?,
         "continue-task" => follow_up(visit, given.get("after"), given),
+        "change-version" | "change-setting" => deployment::editor(visit, action, given).await?,
         "edit-policy" => policy::editor(visit, action, given).await?,
         "explain-policy" => policy::question(visit, action, given),
         "edit-egress" | "allow-egress" => egress::editor(visit, action, given).await?,
@@ -229,6 +233,7 @@ pub(super) async fn submit(visit: &Visit<'_>, action: &Action, given: &Params) -
     let saved = match action.area() {
         "tasks" => task::save(visit, action, given).await.map(Outcome::Redirect),
         "policy" | "egress" => review::submit(visit, action, given).await,
+        "deployments" => deployment::submit(visit, action, given).await,
         "notifications" => receiver::save(visit, action, given).await,
         _ => models::save(visit, action, given).await.map(Outcome::Redirect),
     };

@@ -418,10 +418,18 @@ actions! {
         Target::Named("name"), None, [REASON],
         "Retries the failed and stuck nodes, before any others."
         "palyra deployment retry {name} --reason {reason}" => Back "deployments/{}";
-    ROLLBACK_DEPLOYMENT "rollback-deployment" "Roll back" "DeploymentService/RollbackDeployment",
+    ROLLBACK_DEPLOYMENT "rollback-deployment" "Deploy" "DeploymentService/RollbackDeployment",
         Target::Deployment, Some, [Input::Given("revision"), Input::Given("expected_revision"), REASON],
         "Makes a revision that equals an earlier one, with the present secrets. It runs with your rights."
         "palyra deployment rollback {name} --to {revision} --reason {reason}" => Back "deployments/{}";
+    CHANGE_VERSION "change-version" "Change version" "DeploymentService/SetDeployment",
+        Target::Named("name"), None, [],
+        "Makes a revision with another version and the same settings. It runs with your rights."
+        "palyra deployment set {name} --bundle {bundle} --reason {reason}" => Back "deployments/{}";
+    CHANGE_SETTING "change-setting" "Change a setting" "DeploymentService/SetDeployment",
+        Target::Named("name"), None, [],
+        "Makes a revision with one other setting, which restarts the services. It runs with your rights."
+        "palyra deployment set {name} --set {set} --unset {unset} --reason {reason}" => Back "deployments/{}";
     REVOKE_GRANT "revoke-grant" "Revoke grant" "GrantService/Revoke",
         Target::Grant, Some, [WHY],
         "The grant can no longer start a run, and its approval is withdrawn if it still waits."

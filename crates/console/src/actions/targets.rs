@@ -13,10 +13,10 @@ use palyra_proto::rollout::v1::GetRolloutResponse;
 
 use super::{Action, input, results};
 use crate::charts::Bar;
-use crate::pages::parts::problem;
+use crate::pages::deployments;
 use crate::params::Params;
 use crate::progress::by_state;
-use crate::view::{Body, Field, Section, Span, actor, mono, quiet, row, state, text, time};
+use crate::view::{Field, Section, Span, actor, mono, quiet, row, state, text, time};
 use crate::visit::{Result, Visit, refusal};
 use crate::words::{count, duration, short};
 
@@ -49,6 +49,8 @@ pub(super) enum Target {
 pub(super) struct Found {
     pub(super) name: String,
     pub(super) to_type: String,
+    /// The label of the form's button, if it says more than the action's.
+    pub(super) submit_label: Option<String>,
     /// The form's values, with the target identified by id.
     pub(super) given: Params,
     pub(super) sections: Vec<Section>,
@@ -396,23 +398,17 @@ async fn rollout(visit: &Visit<'_>, given: &Params) -> Result<Found> {
 async fn deployment(visit: &Visit<'_>, action: &Action, given: &Params) -> Result<Found> {
     let request = action.request(given).only(&["name", "revision"]);
     let preview: DeploymentChange = visit.ask(action.call, request.and("dry_run", true)).await?;
-    let it = preview.deployment.unwrap_or_default();
-    let facts = vec![
-        ("Bundle", vec![mono(it.spec.unwrap_or_default().bundle)]),
-        ("Revision", vec![text(it.revision.to_string())]),
-        (
-            "Nodes",
-            vec![text(count(it.nodes.unwrap_or_default().total.into(), "node"))],
-        ),
-    ];
-    let mut sections = vec![Section::facts("Preview", facts)];
-    let warnings = Vec::from_iter(preview.warnings.iter().map(|it| problem("warn", it, "")));
-    if !warnings.is_empty() {
-        sections.push(Section::new("Warnings", Body::Notes(warnings)));
-    }
+    let (info, spec) = deployments::required(&preview.deployment)?;
     // A rollback's preview shows the revision that it would add. The cluster refuses it if another one comes first.
-    let given = given.with("expected_revision", it.revision.saturating_sub(1));
-    Ok(Found::new(&it.name, "", given, sections).unless(!preview.changed, "nothing would change"))
+    let values = given.with("expected_revision", info.revision.saturating_sub(1));
+    let mut found = Found::new(&info.name, "", values, deployments::preview(&preview, "")?);
+    if action.name == super::table::ROLLBACK_DEPLOYMENT.name {
+        found.submit_label = Some(match given.get("revision").parse::<u32>() {
+            Ok(number @ 1..) => format!("Deploy revision {number} ({})", spec.bundle),
+            _ => format!("Deploy {} as revision {}", spec.bundle, info.revision),
+        });
+    }
+    Ok(found.unless(!preview.changed, "nothing would change"))
 }
 
 async fn memory_item(visit: &Visit<'_>, given: &Params) -> Result<Found> {

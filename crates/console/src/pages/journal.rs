@@ -61,7 +61,7 @@ pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         }
     }
     let verify = Button {
-        label: "Verify the chain",
+        label: "Verify the chain".into(),
         to: "journal/verify".to_owned(),
         ..Button::default()
     };

@@ -24,7 +24,9 @@ use crate::words::{count, grouped};
 /// The maximum number of items shown for each kind of problem. The list pages show the rest.
 const NAMED: u32 = 4;
 /// The warnings about what the page lists in more detail: gone nodes, approvals, checks, rollouts and deployments.
-const LISTED: [&str; 6] = ["E1530", "E1531", "E1534", "E2050", "E2930", "E2931"];
+const LISTED: [&str; 8] = [
+    "E1530", "E1531", "E1534", "E2050", "E2930", "E2931", "E2933", "E2934",
+];
 const HOUR_MS: u64 = 3_600_000;
 
 pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {

@@ -47,9 +47,9 @@ pub(crate) fn first_step(title: &'static str, words: &str, command: &str) -> Sec
 
 impl Span {
     /// Gives a button another label than its action's.
-    pub(crate) fn labelled(mut self, label: &'static str) -> Span {
+    pub(crate) fn labelled(mut self, label: &str) -> Span {
         if let Span::Button(button) = &mut self {
-            button.label = label;
+            button.label = crate::words::visible(label);
         }
         self
     }

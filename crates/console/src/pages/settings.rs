@@ -37,7 +37,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
             ),
         ],
         submit: Button {
-            label: "Save",
+            label: "Save".into(),
             ..Button::default()
         },
         back: String::new(),

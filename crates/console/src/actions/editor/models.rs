@@ -123,7 +123,7 @@ pub(super) async fn editor(visit: &Visit<'_>, action: &Action, given: &Params) -
     editor.more = more;
     if edits {
         editor.hidden = values.only(&["name"]);
-        editor.submit.label = "Save";
+        editor.submit.label = "Save".into();
     } else {
         let hint = "Lower-case letters, digits, “.”, “_” and “-”.";
         editor

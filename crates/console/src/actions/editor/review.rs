@@ -34,7 +34,7 @@ pub(super) fn editor(
     ));
     let mut editor = Editor::new(visit, action, values, controls);
     editor.hidden = values.only(&["expected_version"]);
-    editor.submit.label = "Preview";
+    editor.submit.label = "Preview".into();
     editor
 }
 
@@ -71,12 +71,13 @@ pub(super) async fn submit(visit: &Visit<'_>, action: &Action, given: &Params) -
         true => policy::draft(visit, action, given).await?,
         false => egress::draft(visit, action, given).await?,
     };
-    Ok(Outcome::Page(preview(visit, action, draft)))
+    Ok(Outcome::Page(preview(visit, action, "Activate", draft)))
 }
 
-fn preview(visit: &Visit<'_>, action: &Action, mut draft: Draft) -> Page {
+/// Shows a draft with a button that has this label.
+pub(super) fn preview(visit: &Visit<'_>, action: &Action, label: &str, mut draft: Draft) -> Page {
     let mut submit = action.control(visit, &Params::default());
-    submit.label = "Activate";
+    label.clone_into(&mut submit.label);
     if submit.off.is_empty() {
         draft.obstacle.clone_into(&mut submit.off);
     }
@@ -86,7 +87,7 @@ fn preview(visit: &Visit<'_>, action: &Action, mut draft: Draft) -> Page {
         hidden: draft.values.with("reviewed", true),
         fields: Vec::new(),
         submit,
-        back: action.back.to_owned(),
+        back: action.back(&draft.values),
         pattern: String::new(),
         edits: true,
     };

@@ -40,7 +40,7 @@ pub(super) fn page(
         hidden: values.with("max_targets", total).and("request_id", request_id),
         fields: Vec::new(),
         submit: Button {
-            label: "Start",
+            label: "Start".into(),
             ..submit
         },
         back: String::new(),

@@ -11,6 +11,7 @@ use palyra_proto::deployment::v1::{
     DeploymentInfo, GetDeploymentResponse, ListDeploymentsResponse, NodeCounts,
 };
 use palyra_proto::node::v1::{ListNodesResponse, NodeInfo};
+use palyra_types::Condition;
 
 use super::NAMED;
 use crate::list::newest;
@@ -32,6 +33,8 @@ pub(super) async fn machines(visit: &Visit<'_>, label: &str) -> Result<Vec<Note>
     notes.extend(more(checks.groups.len(), "health", "More failing checks"));
 
     let mut found: ListDeploymentsResponse = visit.get("DeploymentService/ListDeployments").await?;
+    // An application that is down goes before everything else of its tone.
+    notes.splice(..0, outages(visit, &found.deployments, label).await?);
     (found.deployments).retain(|it| is_halted(it) || it.nodes.is_some_and(|nodes| blocked(nodes) > 0));
     for it in found.deployments.iter().take(NAMED as usize) {
         notes.push(deployment(visit, it, label).await?);
@@ -107,6 +110,62 @@ fn check(group: &CheckGroup) -> Note {
         line,
         Vec::new(),
     )
+}
+
+/// The notes about the deployments whose application is failing or stopped on some nodes.
+async fn outages(visit: &Visit<'_>, all: &[DeploymentInfo], label: &str) -> Result<Vec<Note>> {
+    let mut affected = Vec::from_iter(
+        all.iter()
+            .filter(|info| info.nodes.is_some_and(|nodes| nodes.failing + nodes.stopped > 0)),
+    );
+    affected.sort_by_key(|info| Reverse(info.nodes.map(|nodes| nodes.failing)));
+    let mut notes = Vec::new();
+    for info in affected.iter().take(NAMED as usize) {
+        let request = Params::of("name", &info.name).and("group_by", label);
+        let found: GetDeploymentResponse = visit.ask("DeploymentService/GetDeployment", request).await?;
+        for (condition, tone, verb) in [
+            (Condition::Failing, "bad", "is failing"),
+            (Condition::Stopped, "warn", "has a stopped service"),
+        ] {
+            let total = with_health(info.nodes, condition);
+            if total == 0 {
+                continue;
+            }
+            let nodes = found
+                .nodes
+                .iter()
+                .filter(|node| Condition::parse(&node.health) == condition);
+            let causes = ranked(nodes.map(|node| (&*node.health_cause, 1)));
+            let line = vec![
+                text("Deployment"),
+                item("deployments", &info.name, &info.name),
+                text(format!("{verb} on {}", count(total.into(), "node"))),
+                places(
+                    found
+                        .groups
+                        .iter()
+                        .map(|group| (&*group.value, with_health(group.nodes, condition))),
+                ),
+                cause(causes.first().map_or("", |(first, _)| first), causes.len() as u64),
+            ];
+            notes.push(Note::new(tone, line, Vec::new()));
+        }
+    }
+    notes.extend(more(
+        affected.len(),
+        "deployments",
+        "More deployments that are not working",
+    ));
+    Ok(notes)
+}
+
+fn with_health(nodes: Option<NodeCounts>, condition: Condition) -> u32 {
+    nodes.map_or(0, |nodes| match condition {
+        Condition::Failing => nodes.failing,
+        Condition::Stopped => nodes.stopped,
+        Condition::Unknown => nodes.unknown,
+        Condition::Working => nodes.working,
+    })
 }
 
 fn is_halted(it: &DeploymentInfo) -> bool {
