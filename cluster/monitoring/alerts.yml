@@ -164,6 +164,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} reports deployments that are stuck on some nodes.
           runbook: docs/alerts/PalyraDeploymentsStuck.md
+      - alert: PalyraDeploymentsFailing
+        expr: palyra_deployments_failing > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports deployments that are failing on some nodes.
+          runbook: docs/alerts/PalyraDeploymentsFailing.md
       - alert: PalyraMcpServersFailing
         expr: palyra_nodes_mcp_failing > 0
         for: 15m

@@ -419,6 +419,18 @@ tests:
               runbook: docs/alerts/PalyraDeploymentsStuck.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_deployments_failing{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_deployments_failing{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraDeploymentsFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: critical, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad reports deployments that are failing on some nodes.
+              runbook: docs/alerts/PalyraDeploymentsFailing.md
+  - interval: 1m
+    input_series:
       - {series: 'palyra_schedules_blocked{job="palyra",instance="bad"}', values: 1+0x90}
       - {series: 'palyra_schedules_blocked{job="palyra",instance="good"}', values: 0+0x90}
       - {series: 'palyra_schedules_auto_paused{job="palyra",instance="bad"}', values: 0+0x90}
