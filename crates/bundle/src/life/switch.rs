@@ -191,6 +191,11 @@ fn settle_trial(found: &Found, wanted: Wanted<'_>) -> (Vec<Step>, State) {
             steps.push(Step::RestoreData);
         }
         state.end_trial(Some(Failure::cancelled()));
+        // The agent no longer reports the secrets that only the tried version had.
+        let unused = &found.state.secrets() - &state.secrets();
+        if !unused.is_empty() {
+            steps.push(Step::DeleteSecrets(unused));
+        }
         steps.push(Step::Save(Box::new(state.clone())));
     } else if wanted.is_accepted {
         state.end_trial(None);
