@@ -1,9 +1,9 @@
 //! The [`Phase`]s of a change, from a job's order to its [`Conclusion`].
 //!
 //! ```text
-//! Admitting ─ Staging ─ Importing ─ Committing ─┬─ Starting ─ Trying ─┬─ Accepting ──────────────┬─ Finishing
-//!                                               │                     └─ Failing ─┐              │
-//!                                               └─ without a trial ───────────────┴─ Verifying ──┘
+//! Admitting ─ Staging ─ Importing ─ Committing ─┬─ Starting ─ Trying ─┬─ Accepting ─┬─ Verifying ─ Finishing
+//!                                               │                     └─ Failing ───┤
+//!                                               └─ without a trial ─────────────────┘
 //! ```
 //!
 //! Nothing has changed before the commit. An agent that finds a trial in the stored state commits and starts it again.

@@ -107,8 +107,8 @@ pub fn activate(found: &Found, wanted: Wanted<'_>) -> Vec<Step> {
         Some(copy) if !wanted.is_accepted && copy.config.digest() != wanted.config => {
             steps.push(Step::FailAsMissing)
         }
-        // A withdrawal has changed the state, and perhaps not the units. If `RunUnits` stopped them and then failed, the
-        // repeated withdrawal would take them for stopped by the owner.
+        // A withdrawal has changed the state, and perhaps not the units. If `RunUnits` stopped them and then failed,
+        // the repeated withdrawal would take them for stopped by the owner.
         Some(copy) if found.state.tried().is_none() && copy.config.digest() != wanted.config => {
             steps.extend([
                 Step::RewriteUnits(copy.clone()),
