@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use palyra_platform as platform;
-use palyra_state::Row;
+use palyra_state::{Row, rollouts};
 use tokio::task::spawn_local;
 
 use crate::cluster::Cluster;
@@ -43,6 +43,8 @@ pub(super) async fn watch_staleness(cluster: Rc<Cluster>, stale_at: Rc<Cell<Opti
 pub(super) async fn check(cluster: &Rc<Cluster>, stale_at: &Cell<Option<platform::Instant>>) {
     // Few seeds have enough late messages by chance, so some get more.
     if chance::percent(10) {
+        // A rollout rightly fails a node as silent if it stays disconnected soon after its job.
+        platform::sleep(Duration::from_millis(rollouts::limits::WATCH)).await;
         let (bus, limit) = (cluster.bus.clone(), cluster.timings.max_staleness);
         let latency_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
         spawn_local(async move { bus.slow(latency_ms, 2 * limit).await });
