@@ -7,10 +7,17 @@
 //!   operator retries it or relabels a machine.
 //! - `deployment.secret-given`: a job brings only the secret of a site that the machine had when it was delivered.
 //! - `deployment.secret-held`: in the end, a machine has no secret of another site.
+//! - `deployment.report-true`: each machine's report equals the true state of its [`host`], and a job says that a
+//!   version runs again only while it does.
+//! - `deployment.works-or-says-why`: each machine works or reports a cause, and has finished every undo. A good version
+//!   works unless the machine's owner has interfered.
+//! - `deployment.data-restored`: with `restore_data`, a failed trial leaves no change in the data. No sale outside a
+//!   failed trial is lost.
 //! - `deployment.quiet`: the log does not grow once a complete deployment has no machine that is behind.
 //! - `deployment.restore-pauses`: a restore of the final state leaves no rollout that could start a job. The simulator
 //!   cannot start replicas on a restored state, so this check reads that state.
 
+mod host;
 mod machine;
 mod operators;
 mod quiet;
@@ -28,13 +35,17 @@ use tokio::task::spawn_local;
 
 use crate::cluster::{Cluster, Phase};
 use crate::{chance, commands, history, nemesis, oracle, run};
+use host::catalog::Catalog;
 use machine::{Flaw, Machine};
 
-pub(crate) const CHECKS: [&str; 6] = [
+pub(crate) const CHECKS: [&str; 9] = [
     "deployment.converges",
     "deployment.bounded-tries",
     "deployment.secret-given",
     "deployment.secret-held",
+    "deployment.report-true",
+    "deployment.works-or-says-why",
+    "deployment.data-restored",
     "deployment.quiet",
     "deployment.restore-pauses",
 ];
@@ -49,6 +60,7 @@ const SETTLE: Duration = Duration::from_secs(180);
 /// The machines, and what the operators know to be true.
 struct Fleet {
     cluster: Rc<Cluster>,
+    catalog: Rc<Catalog>,
     machines: Vec<RefCell<Machine>>,
     /// The latest value of each site's secret.
     secrets: RefCell<BTreeMap<String, String>>,
@@ -62,11 +74,13 @@ async fn sleep(ms: u64) {
 
 /// Runs the workload and its checks on a bootstrapped cluster.
 pub(crate) async fn live(cluster: &Rc<Cluster>, devices: &[Id]) {
-    let flaw = [Flaw::None, Flaw::Fails, Flaw::Drifts][chance::below(3) as usize];
-    let machine = |id: &Id| Machine::new(*id, if *id == devices[0] { flaw } else { Flaw::None });
+    let flaw = [Flaw::None, Flaw::Fails, Flaw::Drifts, Flaw::HasDraft][chance::below(4) as usize];
+    let catalog = Rc::new(Catalog::draw(chance::next()));
+    let machine = |id: &Id| Machine::new(*id, if *id == devices[0] { flaw } else { Flaw::None }, &catalog);
     let fleet = Rc::new(Fleet {
         cluster: cluster.clone(),
         machines: devices.iter().map(machine).map(RefCell::new).collect(),
+        catalog,
         secrets: RefCell::default(),
         resets: Cell::new(0),
     });
@@ -88,7 +102,7 @@ pub(crate) async fn live(cluster: &Rc<Cluster>, devices: &[Id]) {
     let resumes = chance::percent(80);
     if settle(&fleet, resumes).await {
         // Nothing but the machine's own report now tells the leader to repair it.
-        fleet.any_machine().borrow_mut().drift();
+        fleet.any_machine().borrow_mut().host.edit_files();
         let stale_at = Rc::new(Cell::new(None));
         let watcher = spawn_local(quiet::watch_staleness(cluster.clone(), stale_at.clone()));
         if settle(&fleet, resumes).await {
@@ -134,10 +148,17 @@ impl Fleet {
         for machine in self.machines.iter().map(RefCell::borrow) {
             problems.extend(machine.check_held());
             let id = machine.id.to_string();
+            problems.extend(
+                machine
+                    .host
+                    .problems()
+                    .iter()
+                    .map(|problem| format!("{problem}; on {id}")),
+            );
             let listed = status.nodes.iter().find(|it| it.device_id == id);
             let (state, cause) = listed.map_or(("not listed", ""), |it| (&it.state, &it.cause));
             let is_explained = match state {
-                "current" => machine.has(&spec, &self.secrets.borrow()),
+                "current" => machine.has(&spec, self),
                 "stuck" | "conflict" => !cause.is_empty(),
                 "behind" => is_halted,
                 _ => false,

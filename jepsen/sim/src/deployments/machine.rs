@@ -1,11 +1,13 @@
-//! A simulated [`Machine`]: it installs what a job brings, reports its facts, deletes secrets on request, and drifts.
+//! A simulated [`Machine`] connects a [`Host`] to the cluster: it passes jobs and withdrawn secrets to the host, and
+//! sends the host's reports and results.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 
-use palyra_bundle::{Config, Delivery, Report};
+use palyra_bundle::Delivery;
+use palyra_bundle::life::{JobError, Millis, Order};
 use palyra_control::{Assignment, Completion, Inbound, Outbound};
 use palyra_platform::{self as platform, Instant};
 use palyra_proto::deployment::v1 as wire;
@@ -13,53 +15,52 @@ use palyra_state::deployments::limits::TRIES;
 use palyra_state::{Id, Row, dispatch, facts};
 use serde_json::Value;
 
+use super::host::catalog::Catalog;
+use super::host::{Host, Output, Request};
 use super::{Fleet, NAME, sleep};
-use crate::cluster::Phase;
+use crate::cluster::{Cluster, Phase};
 use crate::line::{Broken, Line};
 use crate::{chance, commands};
 
-/// The version that fails its trial on every machine.
-const BAD_VERSION: u64 = 3;
+/// How much faster a host's clock runs than the cluster's, so that several trials fit into the seconds of the faults.
+const HOST_SPEED: u64 = 10;
 /// How often a machine looks at its jobs and facts, in milliseconds.
 const TICK_MS: u64 = 50;
 
 /// A lasting defect of a machine.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flaw {
-    #[default]
     None,
-    /// Every installation fails.
+    /// No service starts.
     Fails,
     /// The files change again soon after every installation.
     Drifts,
+    /// It begins with a draft that has the number of the first version.
+    HasDraft,
 }
 
-/// A job whose work is done.
+/// A job that the machine has received.
 struct Job {
     attempt: u32,
     /// Empty if the job has succeeded.
-    error_code: &'static str,
+    error_code: String,
+    is_running: bool,
     /// When to send the result; `None` once the cluster has answered it.
     due_at: Option<Instant>,
 }
 
-/// The true state of a machine.
-#[derive(Default)]
+/// A host, and its side of the session with the cluster.
 pub(super) struct Machine {
     pub(super) id: Id,
     /// The operator label `site`, and whether the other labels match the deployment.
     pub(super) site: &'static str,
     pub(super) is_selected: bool,
     flaw: Flaw,
-    /// The current, the kept and the highest version; 0 if there is none.
-    version: u64,
-    kept: u64,
-    highest: u64,
-    config: Config,
-    /// The values of the secrets, by source. A value is its site, a space and a number.
-    values: BTreeMap<String, String>,
-    /// When the files change, or have changed.
-    altered_at: Option<Instant>,
+    /// The value of each of its secrets is a site, a space and a number.
+    pub(super) host: Host,
+    host_time: Millis,
+    /// When the files of a machine that drifts change next.
+    drifts_at: Option<Instant>,
     jobs: BTreeMap<Id, Job>,
     /// The replica of the open session, and the facts that it has accepted.
     session: Option<(u64, Option<BTreeMap<String, String>>)>,
@@ -77,43 +78,81 @@ fn site_of(value: &str) -> &str {
 
 impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (site, flaw, settings) = (self.site, self.flaw, &self.config.settings);
         write!(
             f,
-            "it is in {site}, with flaw {flaw:?}, {settings:?} and {:?}",
+            "it is in {}, with flaw {:?} and {:?}",
+            self.site,
+            self.flaw,
             self.facts()
         )
     }
 }
 
 impl Machine {
-    pub(super) fn new(id: Id, flaw: Flaw) -> Machine {
+    pub(super) fn new(id: Id, flaw: Flaw, catalog: &Rc<Catalog>) -> Machine {
+        let mut host = Host::new(chance::next(), catalog.clone());
+        // With faults on every host, few deployments would get past their first wave.
+        if chance::percent(40) {
+            host.end_faults();
+        }
+        if flaw == Flaw::Fails {
+            host.make_incompatible();
+        } else if flaw == Flaw::HasDraft {
+            let request = Request {
+                order: Order::Install,
+                build: catalog.drafts.first().cloned(),
+                delivery: None,
+            };
+            host.order("draft", request);
+        }
         Machine {
             id,
+            site: "",
+            is_selected: false,
             flaw,
-            ..Machine::default()
+            host,
+            host_time: 0,
+            drifts_at: None,
+            jobs: BTreeMap::new(),
+            session: None,
+            is_reporting: false,
+            tries: BTreeMap::new(),
+            given: Vec::new(),
         }
     }
 
-    /// Changes the installed files.
-    pub(super) fn drift(&mut self) {
-        self.altered_at = (self.version > 0).then(platform::now);
-    }
-
-    /// Whether the machine has the version, the settings and the secret that it should have.
-    pub(super) fn has(&self, spec: &wire::DeploymentSpec, secrets: &BTreeMap<String, String>) -> bool {
+    /// Whether the machine has the contents, the settings and the secret that it should have.
+    pub(super) fn has(&self, spec: &wire::DeploymentSpec, fleet: &Fleet) -> bool {
+        let Some(current) = self.host.current() else {
+            return false;
+        };
         let mut settings = spec.settings.clone();
         let own = spec.overrides.iter().filter(|it| it.labels["site"] == self.site);
         settings.extend(own.flat_map(|it| it.settings.clone()));
-        spec.bundle == format!("{NAME}@{}", self.version)
-            && self.altered_at.is_none()
-            && self.config.settings == settings
-            && self.values.values().eq(secrets.get(self.site))
+        let secrets = fleet.secrets.borrow();
+        let secret = secrets
+            .get(self.site)
+            .filter(|_| fleet.catalog.build_of(&current).has_services());
+        spec.bundle == format!("{NAME}@{}", current.release.version)
+            && fleet
+                .catalog
+                .released
+                .iter()
+                .any(|build| build.release == current.release)
+            && self.host.difference(&current).is_none()
+            && current.config.settings == settings
+            && self.host.secret_values().eq(secret)
     }
 
     pub(super) fn check_held(&self) -> Option<String> {
-        let (id, foreign) = (self.id, self.values.values().find(|it| site_of(it) != self.site)?);
-        Some(format!("deployment.secret-held: {id} has {foreign:?}; {self}"))
+        let foreign = self
+            .host
+            .secret_values()
+            .find(|value| site_of(value) != self.site)?;
+        Some(format!(
+            "deployment.secret-held: {} has {foreign:?}; {self}",
+            self.id
+        ))
     }
 
     /// Checks the secrets that the machine was given against the journal's changes of its site.
@@ -136,53 +175,94 @@ impl Machine {
     }
 
     fn facts(&self) -> BTreeMap<String, String> {
-        let version = |number: u64| number.to_string().parse().ok().filter(|_| number > 0);
-        let report = Report {
-            config: self.config.digest(),
-            kept: version(self.kept),
-            highest: version(self.highest),
-            is_altered: self.altered_at.is_some_and(|at| at <= platform::now()),
-            secrets: self.values.keys().cloned().collect(),
-            ..Report::default()
+        let status = &self.host.status;
+        let mut all = BTreeMap::new();
+        if let Some(version) = &status.version {
+            all.insert(facts::bundle(NAME), version.to_string());
+        }
+        let report = status.report.to_string();
+        if !report.is_empty() {
+            all.insert([facts::STATE, NAME].concat(), report);
+        }
+        all
+    }
+
+    /// Runs the host for one tick.
+    fn tick(&mut self, cluster: &Cluster) {
+        if cluster.phase.get() != Phase::Faults {
+            self.host.end_faults();
+            self.host.enlarge_disk();
+        }
+        if self.drifts_at.take_if(|at| *at <= platform::now()).is_some() {
+            self.host.edit_files();
+        }
+        self.host_time += TICK_MS * HOST_SPEED;
+        for output in self.host.run_until(self.host_time) {
+            match output {
+                Output::Finished(job, error) => self.finish(cluster, &job, error),
+                Output::Reached(name) => {
+                    cluster.world.reach(name);
+                    cluster.world.note(format_args!("{}: {name}", self.id));
+                }
+                Output::Problem(problem) => cluster.problem(format!("{problem}; on {}", self.id)),
+                Output::Note(line) => cluster.world.note(format_args!("{}: {line}", self.id)),
+            }
+        }
+    }
+
+    fn finish(&mut self, cluster: &Cluster, job: &str, error: Option<JobError>) {
+        cluster.world.note(format_args!(
+            "{}: job {job} ends with the error {error:?}; {self}",
+            self.id
+        ));
+        let Some((_, job)) = self.jobs.iter_mut().find(|(id, _)| id.to_string() == job) else {
+            return;
         };
-        let all = [
-            (facts::bundle(NAME), self.version.to_string()),
-            ([facts::STATE, NAME].concat(), report.to_string()),
-        ];
-        all.into_iter().filter(|_| self.version > 0).collect()
+        if error.is_none() && self.flaw == Flaw::Drifts {
+            self.drifts_at = Some(platform::now() + Duration::from_millis(500));
+        }
+        job.is_running = false;
+        job.error_code = match error {
+            None => String::new(),
+            Some(JobError::Step(_)) => "bundle_refused".to_owned(),
+            Some(JobError::Unhealthy { code, .. }) => code,
+        };
+        self.is_reporting = true;
     }
 
-    /// Installs a version as the agent's store does, and returns the error code. A failure changes nothing.
-    fn install(&mut self, version: u64, delivery: Delivery, may_fail: bool) -> &'static str {
+    /// Passes a new job to the host, unless the cluster has no configuration for it.
+    fn install(&mut self, assignment: &Assignment, delivery: Delivery, catalog: &Catalog) {
+        let Some(job) = self.jobs.get_mut(&assignment.dispatch_id) else {
+            return;
+        };
         if !delivery.problem.is_empty() {
-            return "unconfigured";
-        } else if version < self.highest && ![self.version, self.kept].contains(&version) {
-            return "bundle_refused";
-        } else if version == BAD_VERSION || self.flaw == Flaw::Fails || (may_fail && chance::percent(5)) {
-            return "trial_failed";
+            job.error_code = "unconfigured".to_owned();
+            return;
         }
-        if version != self.version {
-            (self.kept, self.version, self.highest) = (self.version, version, version.max(self.highest));
-        }
-        (self.config, self.values, self.is_reporting) = (delivery.config, delivery.values, true);
-        self.altered_at = (self.flaw == Flaw::Drifts).then(|| platform::now() + Duration::from_millis(500));
-        ""
-    }
-
-    fn forget(&mut self, sources: &[String]) {
-        self.config.secrets.retain(|_, source| !sources.contains(source));
-        self.values.retain(|source, _| !sources.contains(source));
+        job.is_running = true;
+        let input: Value = serde_json::from_slice(&assignment.payload).unwrap_or_default();
+        let version = input["version"].as_str().and_then(|text| text.parse().ok());
+        let request = Request {
+            order: Order::Install,
+            build: catalog
+                .released
+                .iter()
+                .find(|build| Some(build.number) == version)
+                .cloned(),
+            delivery: Some(delivery),
+        };
+        self.host.order(&assignment.dispatch_id.to_string(), request);
     }
 
     /// Sends the results that are due, and repeats each until it is answered.
     fn send_results(&mut self, line: &Line) {
         let now = platform::now();
         for (id, job) in self.jobs.iter_mut().filter(|_| !self.is_reporting) {
-            if job.due_at.is_none_or(|at| at > now) {
+            if job.is_running || job.due_at.is_none_or(|at| at > now) {
                 continue;
             }
             job.due_at = Some(now + Duration::from_secs(1));
-            let outcome = match job.error_code {
+            let outcome = match job.error_code.as_str() {
                 "" => "succeeded",
                 "cancelled" => "cancelled",
                 _ => "failed",
@@ -214,7 +294,8 @@ impl Machine {
     fn begin(&mut self, id: Id, attempt: u32) -> Option<&mut Job> {
         let job = Job {
             attempt,
-            error_code: "cancelled",
+            error_code: "cancelled".to_owned(),
+            is_running: false,
             due_at: Some(platform::now() + Duration::from_millis(chance::below(300))),
         };
         (!self.jobs.contains_key(&id)).then(|| self.jobs.entry(id).or_insert(job))
@@ -225,6 +306,7 @@ impl Machine {
 pub(super) async fn run(fleet: Rc<Fleet>, number: usize) {
     let (cluster, machine) = (&fleet.cluster, &fleet.machines[number]);
     let reporter = tokio::task::spawn_local(report(fleet.clone(), number));
+    let host = tokio::task::spawn_local(run_host(fleet.clone(), number));
     let id = machine.borrow().id;
     while cluster.phase.get() != Phase::Over {
         let open = |(id, job): (&Id, &Job)| job.due_at.map(|_| (*id, job.attempt));
@@ -240,6 +322,15 @@ pub(super) async fn run(fleet: Rc<Fleet>, number: usize) {
         sleep(away_ms + chance::between(20, 150)).await;
     }
     reporter.abort();
+    host.abort();
+}
+
+/// A host runs with or without a session.
+async fn run_host(fleet: Rc<Fleet>, number: usize) {
+    loop {
+        fleet.machines[number].borrow_mut().tick(&fleet.cluster);
+        sleep(TICK_MS).await;
+    }
 }
 
 /// Reports the machine's facts whenever they differ from those that its session's replica has accepted.
@@ -273,7 +364,8 @@ async fn report(fleet: Rc<Fleet>, number: usize) {
 async fn session(fleet: &Fleet, number: usize, mut line: Line, mut floor: u64) -> Result<u64, Broken> {
     let (cluster, machine) = (&fleet.cluster, &fleet.machines[number]);
     let (mut indexes, mut beats_at) = (vec![floor], platform::now());
-    while cluster.phase.get() != Phase::Over {
+    let agent_starts = machine.borrow().host.agent_starts;
+    while cluster.phase.get() != Phase::Over && machine.borrow().host.agent_starts == agent_starts {
         match line.hear(Duration::from_millis(TICK_MS)).await? {
             Some(Outbound::Assignment(job)) => assigned(fleet, number, &job, (line.at, floor)).await,
             Some(Outbound::Heartbeat { sequence }) => floor = indexes[sequence as usize],
@@ -284,15 +376,19 @@ async fn session(fleet: &Fleet, number: usize, mut line: Line, mut floor: u64) -
                     .entry(answer.dispatch_id)
                     .and_modify(|it| it.due_at = None);
             }
-            // A job that has begun runs to its end, and any other is reported as cancelled.
             Some(Outbound::Cancel {
-                dispatch_id,
-                confirm: Some((_, attempt)),
-                ..
-            }) => drop(machine.borrow_mut().begin(dispatch_id, attempt)),
+                dispatch_id, confirm, ..
+            }) => {
+                let mut machine = machine.borrow_mut();
+                machine.host.cancel(&dispatch_id.to_string());
+                // A job that has not arrived is reported as cancelled.
+                if let Some((_, attempt)) = confirm {
+                    machine.begin(dispatch_id, attempt);
+                }
+            }
             Some(Outbound::Forget(sources)) => {
                 cluster.world.reach("secret-withdrawn");
-                machine.borrow_mut().forget(&sources);
+                machine.borrow_mut().host.withdraw(sources.into_iter().collect());
             }
             _ => {}
         }
@@ -307,7 +403,7 @@ async fn session(fleet: &Fleet, number: usize, mut line: Line, mut floor: u64) -
             _ if cluster.phase.get() != Phase::Faults => {}
             0 | 1 => line.hold(chance::between(100, 3_000)),
             2 | 3 => return Ok(chance::below(2_500)),
-            4..=6 => machine.borrow_mut().drift(),
+            4..=6 => machine.borrow_mut().host.edit_files(),
             _ => {}
         }
     }
@@ -344,20 +440,5 @@ async fn assigned(fleet: &Fleet, number: usize, job: &Assignment, (at, floor): (
             ));
         }
     }
-    let input: Value = serde_json::from_slice(&job.payload).unwrap_or_default();
-    let version = input["version"]
-        .as_str()
-        .and_then(|it| it.parse().ok())
-        .unwrap_or(0);
-    let error_code = machine.install(version, delivery, cluster.phase.get() == Phase::Faults);
-    machine.jobs.entry(id).and_modify(|it| it.error_code = error_code);
-    let outcome = if error_code.is_empty() {
-        "succeeded"
-    } else {
-        error_code
-    };
-    cluster.world.reach(&format!("install-{outcome}"));
-    cluster.world.note(format_args!(
-        "{device}: job {id} for version {version}: {outcome}; {machine}"
-    ));
+    machine.install(job, delivery, &fleet.catalog);
 }

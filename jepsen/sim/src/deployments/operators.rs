@@ -16,6 +16,7 @@ use palyra_state::cluster::RaiseFeatureLevel;
 use palyra_state::nodes::{Capability, Effect, Label, Register};
 use palyra_state::{Actor, Digest, limits};
 
+use super::host::catalog::VERSIONS;
 use super::{Fleet, NAME, sleep};
 use crate::cluster::Phase;
 use crate::history::{Asked, Deed, Outcome};
@@ -24,8 +25,6 @@ use crate::{chance, commands};
 
 /// The sites. The last has no secret, so its machines are stuck.
 const SITES: [&str; 3] = ["brno", "oslo", "riga"];
-/// The highest version in the catalog.
-const VERSIONS: u64 = 6;
 /// A second deployment of the bundle, which puts the machines of one site in conflict.
 const RIVAL: &str = "rival";
 
@@ -85,15 +84,16 @@ pub(super) async fn prepare(fleet: &Fleet) {
         digest,
         size,
     };
-    for version in 1..=VERSIONS {
+    for build in &fleet.catalog.released {
         let content = Content {
             name: NAME.to_owned(),
-            version: version.to_string(),
+            version: build.number.to_string(),
+            manifest: Digest::of(build.manifest.as_bytes()),
             head: part(""),
             archives: vec![part("any")],
             signers: vec!["SHA256:key".to_owned()],
             settings: r#"{"greeting":{"type":"string"}}"#.to_owned(),
-            secrets: vec!["password".to_owned()],
+            secrets: Vec::from_iter(build.has_services().then(|| "password".to_owned())),
             ..Content::default()
         };
         let owner = String::new();
