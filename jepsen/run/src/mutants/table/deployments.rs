@@ -30,4 +30,24 @@ pub(super) const DEPLOYMENTS: &[Mutant] = &[
         "A deployment goes on after a restore",
         &["deployment.restore-pauses"],
     ),
+    deployment(
+        ("D5", "life-way-back-unchecked"),
+        "A machine says that the old version runs again, without checking it",
+        &["deployment.report-true"],
+    ),
+    deployment(
+        ("D6", "life-crash-unnoticed"),
+        "A bundle that has worked once is always reported as working",
+        &["deployment.report-true"],
+    ),
+    deployment(
+        ("D7", "life-undo-not-retried"),
+        "A step of an undo that fails is not retried",
+        &["deployment.works-or-says-why"],
+    ),
+    deployment(
+        ("D8", "life-data-not-restored"),
+        "The old version gets the data of the failed one",
+        &["deployment.data-restored"],
+    ),
 ];
