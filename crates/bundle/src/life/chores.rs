@@ -217,8 +217,14 @@ impl Life {
 
     /// Takes the stored state. It differs at the agent's start, and after the owner has deleted the bundle's directory.
     fn adopt(&mut self, stored: State) {
-        // The root runner may have services and secrets that this state does not name, and so would not report.
-        if self.damage.take().is_some() || stored != self.state {
+        let damage = self.damage.take();
+        let had_state =
+            self.state != State::default() || damage.as_ref().is_some_and(|error| error.code != code::IO);
+        if had_state && stored == State::default() {
+            // Nobody has asked to stop the services, and a machine without a network could not get them back.
+            self.chores.add([Chore::Offer]);
+        } else if damage.is_some() || stored != self.state {
+            // The root runner may have services and secrets that this state does not name, and so would not report.
             self.chores.add([Chore::Switch, Chore::Offer]);
         }
         if stored == self.state {

@@ -62,6 +62,8 @@ struct Store {
     json: Option<String>,
     /// The directories of the unpacked copies, and whether the files in each are intact.
     dirs: BTreeMap<String, bool>,
+    /// Whether the owner has deleted the directory, and no version has been stored since.
+    is_deleted: bool,
 }
 
 impl Store {
@@ -73,6 +75,9 @@ impl Store {
     }
 
     fn write(&mut self, state: &State) {
+        if *state != State::default() {
+            self.is_deleted = false;
+        }
         self.json = Some(serde_json::to_string(state).expect("a state can be encoded"));
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A machine cannot recover from three events without a command, and the checks then require that it reports the cause:
 //! the owner damages the agent's `state.json`; the owner deletes the root runner's store; the agent restarts after a
-//! removal that the disk has refused to record.
+//! removal that the disk has refused to record. If the owner deletes the agent's store, the machine reports no bundle,
+//! and leaves its services running.
 
 use std::collections::BTreeSet;
 
@@ -32,6 +33,7 @@ impl Host {
     pub(crate) fn problems(&self) -> Vec<String> {
         let disk = &self.system.disk;
         let found = match self.store.load() {
+            _ if self.store.is_deleted && self.status.version.is_none() => Vec::new(),
             _ if disk.is_full && disk.reserve == 0 => vec![("report-true", self.check_unwritable())],
             Err(_) => vec![("works-or-says-why", self.check_damaged())],
             Ok(state) => vec![

@@ -216,7 +216,10 @@ impl Host {
             }
             3 => {
                 self.system.ledger.is_record_lost |= has_data_copy;
-                self.store = Store::default();
+                self.store = Store {
+                    is_deleted: true,
+                    ..Store::default()
+                };
                 "owner-deleted-store"
             }
             4 => {
