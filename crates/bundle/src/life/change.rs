@@ -74,7 +74,7 @@ pub(super) struct Job {
     is_cancelled: bool,
     is_changed: bool,
     removed: Option<Version>,
-    error: Option<Error>,
+    error: Option<JobError>,
     /// The last output of the current version, if that does not work.
     output: String,
 }
@@ -95,10 +95,13 @@ impl Job {
 }
 
 impl Life {
-    pub(super) fn begin_job(&mut self, job: Job) {
+    pub(super) fn begin_job(&mut self, mut job: Job) {
         // An earlier agent has begun this job, and its trial has ended.
         if self.verdict_of(&job).is_some() {
             self.phase = Phase::Verifying(None);
+        } else if job.is_cancelled {
+            job.error = Some(JobError::NotBegun);
+            self.phase = Phase::Finishing;
         } else if job.order == Order::Install {
             self.effects.push(Effect::Fetch(job.id));
             return;
@@ -400,7 +403,7 @@ impl Life {
     /// Fails a job that has changed nothing. The chores delete what it has prepared.
     fn abandon(&mut self, error: Error, chores: &[Chore]) {
         if let Some(job) = &mut self.job {
-            job.error = Some(error);
+            job.error = Some(JobError::Step(error));
         }
         self.chores.add(chores.iter().copied());
         self.phase = Phase::Finishing;
@@ -424,8 +427,8 @@ impl Life {
     }
 
     fn error_of(&self, job: &Job) -> Option<JobError> {
-        if let Some(error) = &job.error {
-            return Some(JobError::Step(error.clone()));
+        if job.error.is_some() {
+            return job.error.clone();
         }
         if let Some(verdict) = self.verdict_of(job)
             && let Some(failure) = &verdict.failure

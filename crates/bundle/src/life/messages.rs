@@ -335,6 +335,8 @@ pub struct Conclusion {
 /// Why a job has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobError {
+    /// It was cancelled while it waited for an earlier change.
+    NotBegun,
     /// A step was refused or has failed.
     Step(Error),
     /// A version does not work.

@@ -260,6 +260,12 @@ async fn result_of(job: &Job, name: &str, conclusion: Conclusion, had_tools: boo
         Some(conclusion.output).filter(|text| !text.is_empty() && job.task.takes_service_output);
     match conclusion.error {
         None => {}
+        Some(JobError::NotBegun) => {
+            return Err(Outcome::cancelled(
+                "not_begun",
+                "the job ended while it waited for an earlier change",
+            ));
+        }
         Some(JobError::Step(error)) => return Err(outcome(&error)),
         Some(JobError::Unhealthy { code, message }) => {
             let output =
