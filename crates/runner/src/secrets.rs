@@ -133,9 +133,18 @@ pub(super) fn mask(bundle: &str) -> Result<Mask, String> {
         .map_err(|error| format!("cannot mask the secrets of {bundle}: {error}"))
 }
 
-/// Deletes the values with these sources, and all filled templates.
+/// Deletes the values with these sources, and each filled template that may have one of them.
 pub(super) fn delete(bundle: &str, sources: &BTreeSet<String>) -> Result<(), String> {
-    for name in names(bundle).filter(|name| sources.contains(name) || secret_of(name).is_none()) {
+    let mut unaffected = units::present(bundle);
+    unaffected.retain(|_, unit| sources.iter().all(|source| !unit.contains(source)));
+    for name in names(bundle) {
+        let stays = match secret_of(&name) {
+            Some(_) => !sources.contains(&name),
+            None => unaffected.values().any(|unit| unit.contains(&name)),
+        };
+        if stays {
+            continue;
+        }
         let path = directory(bundle).join(name);
         remove(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     }
