@@ -227,10 +227,14 @@ async fn dispatch(global: &Global, client: &Client, verb: Verb) -> Result {
                 name,
                 read: None,
                 group_by,
-                all_nodes: all,
+                all_nodes: all || out.format.is_table(),
                 node,
             };
-            view::describe(out, &request, &client.get_deployment(request.clone()).await?)
+            let mut answer = client.get_deployment(request.clone()).await?;
+            if !all && request.all_nodes && request.node.is_empty() {
+                view::keep_notable(&mut answer.nodes);
+            }
+            view::describe(out, &request, &answer)
         }
         Verb::History { name } => view::history(out, &get(client, &name).await?),
         Verb::Wait { name, revision } => wait::run(global, client, &name, revision).await,

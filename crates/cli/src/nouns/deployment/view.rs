@@ -83,6 +83,21 @@ pub(super) fn health(node: &wire::NodeState) -> Condition {
     Condition::parse(&node.health)
 }
 
+/// Leaves out the current nodes that work, and all but a few of those whose health is not known.
+pub(super) fn keep_notable(nodes: &mut Vec<wire::NodeState>) {
+    const UNKNOWN_LISTED: usize = 10;
+    let mut unknown = 0;
+    nodes.retain(|node| match health(node) {
+        _ if node.state != "current" || !node.cause.is_empty() => true,
+        Condition::Failing | Condition::Stopped => true,
+        Condition::Unknown => {
+            unknown += 1;
+            unknown <= UNKNOWN_LISTED
+        }
+        Condition::Working => false,
+    });
+}
+
 /// The causes of a node's health and state. If the state has a cause, that of an unknown health adds nothing.
 fn causes(node: &wire::NodeState) -> String {
     match health(node) {
@@ -283,9 +298,9 @@ pub(super) fn describe(
         .nodes
         .map_or(0, |nodes| nodes.not_known())
         .saturating_sub(listed as u32);
-    if unlisted > 0 && !asked.all_nodes && out.format.is_table() {
+    if unlisted > 0 && out.format.is_table() {
         note(&format!(
-            "not listed: {unlisted} whose health is not known; add --all"
+            "not listed: {unlisted} whose health is not known; --all lists up to 1,000 nodes"
         ));
     }
     Ok(())

@@ -20,8 +20,6 @@ use crate::domains::work::rollouts::selection::{fleet, trusted_name};
 
 /// The most nodes, and the most groups, in a response.
 const LISTED: usize = 1_000;
-/// The most nodes that are listed only because their agents report no health. A whole fleet may have such agents.
-const OLD_AGENTS_LISTED: usize = 10;
 /// The longest text from a node in a cause, in bytes.
 const CAUSE: usize = 600;
 
@@ -76,7 +74,6 @@ pub(super) fn describe(
     let mut counts = wire::NodeCounts::default();
     let mut groups = BTreeMap::<String, wire::NodeCounts>::new();
     let mut listed = BTreeMap::new();
-    let mut old_agents = 0;
     for node in plan.statuses(scene) {
         let id = node.target.device_id;
         let group = nodes::labels(view, id).remove(label).unwrap_or_default();
@@ -86,11 +83,9 @@ pub(super) fn describe(
             continue;
         }
         let rank = Rank::of(view, plan, &node);
-        match rank {
-            _ if request.all_nodes || only.is_some() => {}
-            Rank::OldAgent if old_agents < OLD_AGENTS_LISTED => old_agents += 1,
-            Rank::OldAgent | Rank::Working => continue,
-            _ => {}
+        // Scripts take an empty list for success, and a whole fleet may have agents that report no health.
+        if rank >= Rank::Unknown && !request.all_nodes && only.is_none() {
+            continue;
         }
         listed.insert((rank, node.name.clone(), id), node);
         if listed.len() > LISTED {

@@ -269,9 +269,10 @@ pub(crate) fn obstacle(
 
 /// Returns the warnings and notes about versions, the selector and other rollouts. They need no policy decisions.
 pub(super) fn findings(view: &dyn Read, start: &Start, selected: &[Id]) -> (Vec<String>, Vec<String>) {
-    let (mut warnings, notes) = bundles::findings(view, start);
+    let (mut warnings, mut notes) = bundles::findings(view, start);
     if let Some(bundle) = Change::of_start(start).stopped_bundle() {
-        warnings.extend(stop_warning(view, &bundle, selected));
+        // As a warning, this would make `--strict` refuse a stop that the operator means.
+        notes.extend(stop_warning(view, &bundle, selected));
     }
     warnings.extend(selection::selector_warnings(view, &start.selection.selector));
     warnings.extend(Change::of_start(start).warnings(view, selected));
