@@ -250,7 +250,8 @@ released_service() {
     # Neither watching the service nor a restart of the agent changes a fact.
     index=$(palyra journal --subject older --action node.facts_changed -o jsonl | wc -l)
     on older 'systemctl restart palyra-node'
-    await 60 "the look at the service" says working on older 'palyra-agent bundles --data-dir /var/lib/palyra-node'
+    await 60 "the look at the service" says 'is working' \
+        on older 'journalctl _SYSTEMD_INVOCATION_ID=$(systemctl show --value -p InvocationID palyra-node)'
     await_job older
     says '1 working' palyra deployment set acme-up --max-in-flight 8
     says "^$index\$" sh -c 'palyra journal --subject older --action node.facts_changed -o jsonl | wc -l'

@@ -277,7 +277,7 @@ async fn previews_mention_the_data_and_a_deployed_service() {
             .preview_rollout(&root, request!(PreviewRolloutRequest, spec = spec))
             .await
             .unwrap();
-        for warnings in [job.warnings, rollout.warnings] {
+        for warnings in [job.warnings, rollout.notes] {
             assert_eq!(
                 warnings.concat().contains("a service of the deployment shop"),
                 warns,

@@ -224,6 +224,7 @@ impl Machine {
         job.is_running = false;
         job.error_code = match error {
             None => String::new(),
+            Some(JobError::NotBegun) => "cancelled".to_owned(),
             Some(JobError::Step(_)) => "bundle_refused".to_owned(),
             Some(JobError::Unhealthy { code, .. }) => code,
         };
