@@ -129,8 +129,8 @@ async fn failed_job_outweighs_a_version_without_a_digest_until_a_job_succeeds() 
     assert_eq!(preview.deployment.unwrap().nodes.unwrap().current, 0);
     deploy(&cluster, "shop@1", "2").await;
     agent.run("succeeded").await;
-    let node = &describe(&cluster).await.nodes[0];
-    assert_eq!([&node.state, &node.health], ["current", "unknown"]);
+    let counts = describe(&cluster).await.deployment.unwrap().nodes.unwrap();
+    assert_eq!([counts.current, counts.unknown, counts.stuck], [1, 1, 0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -159,7 +159,7 @@ async fn failing_nodes_are_listed_first_and_counted_and_stay_current() {
         [15, 1, 1, 1, 12]
     );
     let listed = Vec::from_iter(found.nodes.iter().map(|node| node.health.as_str()));
-    assert_eq!(listed, [&["failing", "stopped"][..], &["unknown"; 10]].concat());
+    assert_eq!(listed, ["failing", "stopped"]);
     let group = found.groups.iter().find(|group| group.value == "n14").unwrap();
     assert_eq!(group.nodes.unwrap().failing_changed, 1);
 

@@ -119,13 +119,11 @@ pub(crate) fn state_of(deployment: &Deployment, latest: &Rollout) -> (Deployment
         _ if !deployment.paused.is_empty() => (DeploymentState::Paused, deployment.paused.clone()),
         _ if !latest.reason.is_empty() => (DeploymentState::Paused, latest.reason.clone()),
         State::AwaitingApproval => {
-            let verb = latest
-                .approval_id
-                .map_or("ls".to_owned(), |id| format!("describe {id}"));
-            (
-                DeploymentState::AwaitingApproval,
-                format!("a second person runs `palyra approval {verb}`"),
-            )
+            let reason = match latest.approval_id {
+                Some(id) => format!("a second person runs `palyra approval describe {id}`"),
+                None => "a second person runs `palyra approval ls`".to_owned(),
+            };
+            (DeploymentState::AwaitingApproval, reason)
         }
         _ if latest.is_complete() => (DeploymentState::Complete, String::new()),
         _ => (DeploymentState::Rolling, String::new()),
