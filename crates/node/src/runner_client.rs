@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use palyra_bundle::{Delivery, Installed, code, platform};
 use palyra_capability::{Capability, MAX_GRACE, Outcome, Stop, StoredResult, reboot, stopped};
+use palyra_runner::services::Properties;
 use palyra_runner::{Activate, Request, Run, SOCKET, Settings, copies, has_units, job_file};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::runtime::Handle;
@@ -25,8 +26,8 @@ type Stream = tokio::net::TcpStream;
 
 /// How often an agent looks for the end of a job that an earlier agent started.
 const POLL: Duration = Duration::from_millis(200);
-/// How long an undo waits for the failed version's output.
-const OUTPUT_WAIT: Duration = Duration::from_secs(10);
+/// How long the agent waits for a service's state or output.
+const READ_WAIT: Duration = Duration::from_secs(10);
 const NO_ANSWER: &str =
     "the root runner did not respond; on the machine, see: journalctl -u 'palyra-runner*'";
 
@@ -249,9 +250,15 @@ pub(crate) async fn output(name: &str, services: Vec<String>) -> palyra_bundle::
     if services.is_empty() {
         return Ok(String::new());
     }
-    let asked = timeout(OUTPUT_WAIT, ask(&Request::Output(name.to_owned(), services))).await;
+    let asked = timeout(READ_WAIT, ask(&Request::Output(name.to_owned(), services))).await;
     let payload = asked.map_err(|_| failure(NO_ANSWER.to_owned()))??;
     serde_json::from_str(&payload).map_err(|error| failure(error.to_string()))
+}
+
+/// What systemd knows about the service with this label.
+pub(crate) async fn show(label: &str) -> Option<Properties> {
+    let asked = timeout(READ_WAIT, ask(&Request::Show(label.to_owned()))).await;
+    serde_json::from_str(&asked.ok()?.ok()?).ok()
 }
 
 /// Sends a request about a bundle, and returns the payload of the response.

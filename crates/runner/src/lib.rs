@@ -182,6 +182,8 @@ pub enum Request {
     Forget(String, Vec<String>),
     /// Returns the last output of these services of this bundle, as far as it may leave the machine.
     Output(String, Vec<String>),
+    /// Returns the [`services::Properties`] of the service with this label.
+    Show(String),
 }
 
 /// Says which version of a bundle the agent runs. The runner ends its trial of any other, and starts the services.

@@ -28,7 +28,7 @@ use tokio::time::sleep;
 use super::steps::{self, Refusal};
 use super::{
     DEFINITIONS, JOBS, NOT_STARTED, Request, Run, SOCKET, Settings, copies, copy_of, import, job_file, logs,
-    units_with_shared_logs,
+    services, units_with_shared_logs,
 };
 
 /// The version of the runner. It is set for jobs, and for an upgraded runner, which must not choose a version again.
@@ -132,6 +132,12 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, Refusal> {
         Request::Output(name, services) => {
             let output = serde_json::Value::from(logs::last_output(&settings, &name, &services)?);
             return Ok(Outcome::Succeeded(output.to_string().into_bytes()));
+        }
+        Request::Show(label) => {
+            let properties = services::Properties::of(&services::unit(&label))?;
+            return Ok(Outcome::Succeeded(
+                serde_json::to_vec(&properties).unwrap_or_default(),
+            ));
         }
         Request::Remove(name) => steps::remove(&settings, &name)?,
         Request::Activate(request) => {

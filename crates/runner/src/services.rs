@@ -13,9 +13,9 @@ use std::time::Duration;
 use palyra_capability::MAX_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
+pub use self::state::Properties;
 #[cfg(target_os = "linux")]
 pub(crate) use self::state::has_selinux;
-pub use self::state::state;
 
 /// The directory, below `/run` and `/var/lib`, that has a directory for each service.
 pub const DIRECTORY: &str = "palyra-apps";

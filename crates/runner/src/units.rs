@@ -253,7 +253,7 @@ fn wait_until(limit: Duration, is_done: impl Fn() -> bool) -> bool {
 
 fn start(name: &str, unit: &Wanted) -> Result<(), String> {
     if let Err(error) = systemctl("start", &[name]) {
-        return match services::state(name) {
+        return match services::Properties::of(name)?.state() {
             ServiceState::Exited(Exit::NotStarted(predicate)) => Err(format!("{name} {predicate}")),
             // The program has started and exited at once, which is for the agent to judge.
             ServiceState::Exited(_) => Ok(()),

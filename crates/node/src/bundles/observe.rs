@@ -1,16 +1,17 @@
 //! [`Observer`]: looks at the services and checks of one bundle.
 //!
-//! It asks systemd only when a service's runtime directory has changed, so watching a healthy bundle starts no program.
+//! It asks systemd only when a service's main process has ended or its runtime directory has changed, so watching a
+//! healthy bundle starts no program.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use palyra_bundle::life::{Look, Observation, ServiceState};
-use palyra_runner::services;
+use palyra_runner::services::{self, Properties};
 use tokio::time::Instant;
 
-use super::driver::millis;
 use crate::checks::Checks;
+use crate::runner_client;
 
 /// How often systemd is asked about a stopped service. One that crashes at once has no runtime directory either.
 const STOPPED_EVERY: Duration = Duration::from_secs(10);
@@ -21,7 +22,7 @@ pub(super) struct Observer(BTreeMap<String, Seen>);
 
 struct Seen {
     instance: Option<u64>,
-    state: ServiceState,
+    properties: Properties,
     at: Instant,
 }
 
@@ -49,42 +50,32 @@ impl Observer {
     async fn state(&mut self, label: String) -> ServiceState {
         let instance = services::instance(&label);
         if let Some(seen) = self.0.get(&label).filter(|seen| seen.instance == instance) {
-            match seen.state {
-                ServiceState::Running {
-                    run,
-                    for_ms,
-                    is_restarted,
-                } if instance.is_some() => {
-                    return ServiceState::Running {
-                        run,
-                        for_ms: for_ms + millis(seen.at.elapsed()),
-                        is_restarted,
-                    };
-                }
+            match seen.properties.state() {
+                running @ ServiceState::Running { .. } if seen.properties.is_alive() => return running,
                 ServiceState::Stopped if seen.at.elapsed() < STOPPED_EVERY => return ServiceState::Stopped,
                 _ => {}
             }
         }
-        let unit = services::unit(&label);
-        let asked = tokio::task::spawn_blocking(move || services::state(&unit)).await;
-        let state = match (asked, instance) {
-            // Without D-Bus, an unprivileged user has only the runtime directory to go by.
-            (Ok(ServiceState::Unknown(_)), Some(run)) => ServiceState::Running {
-                run,
-                for_ms: 0,
-                is_restarted: false,
-            },
-            (Ok(state), _) => state,
-            (Err(error), _) => ServiceState::Unknown(error.to_string()),
+        let Some(properties) = ask_systemd(&label).await else {
+            return ServiceState::Unknown("neither D-Bus nor the root runner responds".to_owned());
         };
+        let state = properties.state();
         self.0.insert(
             label,
             Seen {
                 instance,
-                state: state.clone(),
+                properties,
                 at: Instant::now(),
             },
         );
         state
+    }
+}
+
+async fn ask_systemd(label: &str) -> Option<Properties> {
+    let unit = services::unit(label);
+    match tokio::task::spawn_blocking(move || Properties::of(&unit)).await {
+        Ok(Ok(properties)) => Some(properties),
+        _ => runner_client::show(label).await,
     }
 }

@@ -1,18 +1,10 @@
-//! Asks systemd for the state of a service. This needs no privileges.
+//! Asks systemd for the state of a service. This needs D-Bus or root.
 
 use palyra_bundle::life::{Exit, ServiceState};
 use palyra_host::systemd::call;
 
 const PROPERTIES: &str = "LoadState,ActiveState,SubState,Job,Result,Restart,NRestarts,ExecMainCode,ExecMainStatus,\
-    ActiveEnterTimestampMonotonic";
-
-/// The state of the unit with this name. Blocks.
-pub fn state(unit: &str) -> ServiceState {
-    match call("systemctl", &["show", "--property", PROPERTIES, "--", unit]) {
-        Ok(text) => Properties(&text).state(monotonic_us()),
-        Err(_) => ServiceState::Unknown("systemctl does not respond to this user".to_owned()),
-    }
-}
+    ActiveEnterTimestampMonotonic,ExecMainStartTimestampMonotonic,MainPID";
 
 /// Whether SELinux is enforcing.
 pub(crate) fn has_selinux() -> bool {
@@ -29,9 +21,30 @@ fn monotonic_us() -> u64 {
 }
 
 /// The output of `systemctl show`.
-struct Properties<'a>(&'a str);
+#[derive(serde::Serialize, serde::Deserialize)]
+pub struct Properties(String);
 
-impl Properties<'_> {
+impl Properties {
+    /// Asks about the unit with this name. Blocks.
+    pub fn of(unit: &str) -> Result<Properties, String> {
+        let shown = call("systemctl", &["show", "--property", PROPERTIES, "--", unit]);
+        shown.map(Properties).map_err(|error| error.message)
+    }
+
+    /// The state that these properties describe.
+    pub fn state(&self) -> ServiceState {
+        self.state_at(monotonic_us())
+    }
+
+    /// Whether the main process still exists.
+    pub fn is_alive(&self) -> bool {
+        #[cfg(target_os = "linux")]
+        if let Ok(pid @ 1..) = self.get("MainPID").parse() {
+            return nix::unistd::getpgid(Some(nix::unistd::Pid::from_raw(pid))).is_ok();
+        }
+        false
+    }
+
     fn get(&self, name: &str) -> &str {
         let mut lines = self.0.lines();
         lines
@@ -43,7 +56,7 @@ impl Properties<'_> {
         self.get(name).parse().unwrap_or(0)
     }
 
-    fn state(&self, now_us: u64) -> ServiceState {
+    fn state_at(&self, now_us: u64) -> ServiceState {
         let started_us = self.number("ActiveEnterTimestampMonotonic");
         match self.get("ActiveState") {
             "active" | "reloading" | "refreshing" => ServiceState::Running {
@@ -52,6 +65,10 @@ impl Properties<'_> {
                 is_restarted: self.number("NRestarts") > 0,
             },
             "activating" if self.get("SubState").starts_with("auto-restart") => {
+                ServiceState::Exited(self.exit())
+            }
+            // Nobody has asked for a stop: the program has exited, and systemd waits for its children.
+            "deactivating" if self.number("Job") == 0 && self.number("MainPID") == 0 => {
                 ServiceState::Exited(self.exit())
             }
             "activating" | "deactivating" => ServiceState::Starting,
@@ -70,7 +87,10 @@ impl Properties<'_> {
         const EXITED: u64 = 1;
         let status = i32::try_from(self.number("ExecMainStatus")).unwrap_or(i32::MAX);
         // systemd has its own exit statuses for the steps before a program is executed.
+        let was_executed =
+            self.number("ActiveEnterTimestampMonotonic") > self.number("ExecMainStartTimestampMonotonic");
         let predicate = match (self.number("ExecMainCode"), status) {
+            (EXITED, _) if was_executed => return Exit::Status(status),
             (0, _) if self.get("Result") == "timeout" => {
                 "has waited in vain for the `ready_port` of another service"
             }
@@ -80,7 +100,7 @@ impl Properties<'_> {
                 "cannot be executed (status 203); SELinux may have denied that: ausearch -m avc -ts recent"
             }
             (EXITED, 203) => {
-                "cannot be executed (status 203); check its interpreter, its line ends and noexec mounts"
+                "cannot be executed (status 203); check its interpreter, its line ends, a BOM and noexec mounts"
             }
             (EXITED, 243) if has_selinux() => "lacks a secret, or SELinux has denied reading it (status 243)",
             (EXITED, 243) => "lacks a secret (status 243)",
@@ -120,6 +140,11 @@ mod tests {
                 "ActiveState=activating SubState=start-pre",
                 ServiceState::Starting,
             ),
+            (
+                "ActiveState=deactivating ExecMainCode=1 ExecMainStatus=243 ActiveEnterTimestampMonotonic=5",
+                ServiceState::Exited(Exit::Status(243)),
+            ),
+            ("ActiveState=deactivating Job=17", ServiceState::Starting),
             ("ActiveState=inactive Job=17", ServiceState::Starting),
             ("ActiveState=inactive LoadState=not-found", ServiceState::Missing),
             (
@@ -132,7 +157,7 @@ mod tests {
             ),
         ] {
             let text = format!("{properties} LoadState=loaded Restart=always Job=").replace(' ', "\n");
-            assert_eq!(Properties(&text).state(9_000), expected, "{properties}");
+            assert_eq!(Properties(text).state_at(9_000), expected, "{properties}");
         }
     }
 }
