@@ -6,6 +6,19 @@ use crate::Condition;
 /// How long a service must have run before it counts as working. Many a program that cannot start takes a moment to
 /// find that out.
 pub(super) const SETTLED_AFTER: Millis = 5_000;
+const SETTLED_AFTER_MAX: Millis = 60_000;
+
+impl Profile {
+    /// Without a check, time is the only evidence that a service works, so it must run for as long as in a trial.
+    pub(super) fn settled_after(&self) -> Millis {
+        match &self.trial {
+            Some(trial) if !self.has_trial_check() => {
+                trial.healthy_for_ms.clamp(SETTLED_AFTER, SETTLED_AFTER_MAX)
+            }
+            _ => SETTLED_AFTER,
+        }
+    }
+}
 
 /// The kinds of findings, from the worst and most telling to the least.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,6 +29,8 @@ pub(super) enum Kind {
     /// A service runs again, and its exit was not seen.
     Restarted,
     CheckFailed,
+    /// A service is still starting at the end of a proof.
+    Late,
     Stopped,
     /// A service or a check could not be looked at.
     Unseen,
@@ -25,7 +40,9 @@ pub(super) enum Kind {
 impl Kind {
     pub(super) fn condition(self) -> Condition {
         match self {
-            Kind::CannotStart | Kind::Exited | Kind::Restarted | Kind::CheckFailed => Condition::Failing,
+            Kind::CannotStart | Kind::Exited | Kind::Restarted | Kind::CheckFailed | Kind::Late => {
+                Condition::Failing
+            }
             Kind::Stopped => Condition::Stopped,
             Kind::Unseen | Kind::Starting => Condition::Unknown,
         }

@@ -92,10 +92,21 @@ impl Proof {
     ) -> Judgement<Finding> {
         let (finding, deadline) = match (
             first_finding(profile, observation),
-            observation.run_younger_than(SETTLED_AFTER),
+            observation.run_younger_than(profile.settled_after()),
         ) {
             (None, None) => return Judgement::Passed,
-            (None, Some(run)) => (run.finding(), self.deadline + SETTLED_AFTER),
+            (None, Some(run)) => (run.finding(), self.deadline + profile.settled_after()),
+            (
+                Some(Finding {
+                    kind: Kind::Starting,
+                    service: Some(service),
+                    ..
+                }),
+                _,
+            ) => (
+                Finding::of_service(Kind::Late, &service, "has not started in time"),
+                self.deadline,
+            ),
             (Some(finding), _) => (finding, self.deadline),
         };
         let finding = self.most_telling(now, finding, observation);
@@ -120,8 +131,12 @@ impl Proof {
         if finding.kind == Kind::Exited {
             self.last_exit = Some((now, finding.clone()));
         }
-        let is_consequence = matches!(finding.kind, Kind::Restarted | Kind::CheckFailed | Kind::Starting);
-        let is_young = observation.run_younger_than(SETTLED_AFTER).is_some();
+        let is_consequence = matches!(
+            finding.kind,
+            Kind::Restarted | Kind::CheckFailed | Kind::Late | Kind::Starting
+        );
+        let is_young =
+            finding.kind == Kind::Restarted || observation.run_younger_than(SETTLED_AFTER).is_some();
         match &self.last_exit {
             Some((at, exit)) if is_consequence && (is_young || now < at + SETTLED_AFTER) => exit.clone(),
             _ => finding,

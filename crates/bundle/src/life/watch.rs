@@ -3,7 +3,7 @@
 //! Each change of that condition is an entry in the cluster's log. Invariants: bad news wait for at most one more
 //! observation; good news wait longer after each relapse, so a flapping bundle stays at its worse condition.
 
-use super::finding::{Finding, Kind, SETTLED_AFTER};
+use super::finding::{Finding, Kind};
 use super::{Health, Look, Millis, Observation, Profile};
 use crate::Condition;
 
@@ -135,7 +135,7 @@ impl Watch {
             self.refine(now, finding);
         } else if reported == Condition::Failing && may_relapse && is_no_cure {
             // The bundle stays failing.
-        } else if was_in_doubt || matches!(finding.kind, Kind::Exited | Kind::Restarted) {
+        } else if was_in_doubt || matches!(finding.kind, Kind::CannotStart | Kind::Exited | Kind::Restarted) {
             self.report(now, finding);
         } else {
             self.is_in_doubt = true;
@@ -150,7 +150,7 @@ impl Watch {
         if observation.run_ids() == self.working_runs {
             return failed_check;
         }
-        if let Some(run) = observation.run_younger_than(SETTLED_AFTER) {
+        if let Some(run) = observation.run_younger_than(profile.settled_after()) {
             return Some(run.finding());
         }
         let failed_check = failed_check?;
