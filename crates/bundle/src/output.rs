@@ -1,5 +1,7 @@
 //! Prepares a service's output for leaving the machine: [`Mask`] hides the values of secrets, and [`join`] cuts it.
 
+use std::collections::HashSet;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 
@@ -10,6 +12,8 @@ pub const MAX: usize = 4 * 1024;
 const MASKED: &str = "[secret]";
 /// A line of a secret with several lines is masked from this length, so that a lone brace is not.
 const LINE_MIN: usize = 4;
+/// Any piece of a secret is masked from this length, because a parser may quote an excerpt of a line.
+const PIECE_MIN: usize = 12;
 
 /// The spellings of the secrets that a machine has. It has no `Debug`, so that no log can show it.
 pub struct Mask(Vec<String>);
@@ -25,8 +29,11 @@ impl Mask {
             spellings.push(STANDARD_NO_PAD.encode(&value));
             spellings.push(percent_encoded(&value));
             spellings.push(percent_encoded(&value).replace("%20", "+"));
+            spellings.push(percent_encoded(&value).replace("%2F", "/"));
+            spellings.push(value.as_bytes().escape_ascii().to_string());
             let json = serde_json::Value::from(value.as_str()).to_string();
-            spellings.push(json[1..json.len() - 1].to_owned());
+            let unquoted = &json[1..json.len() - 1];
+            spellings.extend([unquoted.to_owned(), with_unicode_escapes(unquoted)]);
             spellings.push(value);
         }
         spellings.retain(|spelling| !spelling.is_empty());
@@ -44,16 +51,38 @@ impl Mask {
                 is_secret[start..start + spelling.len()].fill(true);
             }
         }
+        let pieces: HashSet<&[u8]> = self
+            .0
+            .iter()
+            .flat_map(|spelling| spelling.as_bytes().windows(PIECE_MIN))
+            .collect();
+        for (start, window) in text.as_bytes().windows(PIECE_MIN).enumerate() {
+            if pieces.contains(window) {
+                is_secret[start..start + PIECE_MIN].fill(true);
+            }
+        }
         let mut masked = String::new();
         for (at, character) in text.char_indices() {
             if !is_secret[at] {
                 masked.push(character);
-            } else if at == 0 || !is_secret[at - 1] {
+            } else if !masked.ends_with(MASKED) {
                 masked.push_str(MASKED);
             }
         }
         masked
     }
+}
+
+/// Escapes the characters beyond ASCII, as many JSON libraries do.
+fn with_unicode_escapes(text: &str) -> String {
+    let mut escaped = String::new();
+    for unit in text.encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(byte) if byte.is_ascii() => escaped.push(byte.into()),
+            _ => escaped.push_str(&format!("\\u{unit:04x}")),
+        }
+    }
+    escaped
 }
 
 fn percent_encoded(value: &str) -> String {

@@ -170,6 +170,10 @@ fn output_is_masked_in_the_usual_spellings_and_cut_to_its_end() {
         mask.apply("a open sesame seed, open%20sesame, b3BlbiBzZXNhbWU, { line one"),
         "a [secret], [secret], [secret], { [secret]"
     );
+    let mask = Mask::of(["ž/9&x", "Zx81kQpLm42VbnRt77YhG"].map(str::to_owned));
+    for spelling in [r"\u017e/9&x", "%C5%BE/9%26x", r"\xc5\xbe/9&x", "kQpLm42VbnRt7"] {
+        assert_eq!(mask.apply(spelling), "[secret]");
+    }
     let long = format!("first\n{}end\n", "é".repeat(output::MAX));
     let joined = output::join(&[&long, "", &long.replace("first", "second")]);
     assert!(

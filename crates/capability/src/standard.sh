@@ -68,7 +68,13 @@ logs_read() { # logs_read UNIT SINCE LINES PRIORITY
     unit=$(show Id "$1") || unit=$1
     # With --since, some versions of journalctl apply --lines to the oldest entries, so this function cuts the log.
     journalctl --unit "$unit" --since "-$2" --lines 0 --quiet
-    journalctl --unit "$unit" --since "-$2" --priority "$4" --output short-iso --no-hostname --quiet |
+    since=-$2
+    if [ -n "${PALYRA_LOGS_SINCE:-}" ] &&
+        journalctl --unit "$unit" --since "$since" --until "$PALYRA_LOGS_SINCE" --quiet 2>/dev/null | grep -q .; then
+        echo "-- earlier lines are left out, because they may have a secret that the machine has deleted --"
+        since=$PALYRA_LOGS_SINCE
+    fi
+    journalctl --unit "$unit" --since "$since" --priority "$4" --output short-iso --no-hostname --quiet |
         awk -v most="$3" '{ line[NR] = $0; size += length($0) + 1
                 while (NR - cut > most || size > 200000) { size -= length(line[++cut]) + 1; delete line[cut] } }
             END { if (cut) print "-- " cut " earlier lines are left out --"

@@ -179,7 +179,13 @@ fn fill_copy(manifest: &Manifest) -> io::Result<()> {
                 &copy.to_string_lossy(),
             ],
         );
-        copied.map_err(|error| io::Error::other(error.message))?;
+        // Viewers see the cause, and the names of the service's files are not for them.
+        if let Err(error) = copied {
+            tracing::warn!("{}", error.message.escape_debug());
+            return Err(io::Error::other(
+                "cp has failed; on the machine, see: journalctl -u 'palyra-runner*'",
+            ));
+        }
     }
     for service in &manifest.services {
         files::make_dir(&copy.join(label(bundle, &service.name)), 0o700, Folder::Any)?;

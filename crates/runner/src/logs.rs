@@ -5,6 +5,7 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use palyra_bundle::{explain, output};
 use palyra_capability::sys::protected::check_owner;
@@ -98,12 +99,33 @@ fn message(field: &Value) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
+/// The earliest time that `logs.read` may return, as journalctl takes it. Empty if the owner has opened the whole log.
+pub(super) fn readable_since(settings: &Settings, unit: Option<&str>) -> String {
+    let Some(bundle) = unit.filter(|unit| !is_listed(settings, unit)).and_then(bundle_of) else {
+        return String::new();
+    };
+    match secrets::masked_since(bundle).duration_since(UNIX_EPOCH) {
+        Ok(time) if !time.is_zero() => format!("@{}.{:06}", time.as_secs(), time.subsec_micros()),
+        _ => String::new(),
+    }
+}
+
 /// Masks the result of `logs.read`, which is a JSON string, if `unit` is a bundle's.
-pub(super) fn mask_result(unit: &str, payload: &mut String) -> Result<(), String> {
+pub(super) fn mask_result(
+    settings: &Settings,
+    unit: &str,
+    since: &str,
+    payload: &mut String,
+) -> Result<(), String> {
     let (Some(bundle), Ok(text)) = (bundle_of(unit), serde_json::from_str::<String>(payload)) else {
         return Ok(());
     };
     let masked = secrets::mask(bundle)?.apply(&text);
+    if readable_since(settings, Some(unit)) != since {
+        return Err(format!(
+            "a secret of {bundle} has changed while the log was read; try again"
+        ));
+    }
     // The mask of a short secret is longer than its value.
     let excess = Value::from(masked.as_str())
         .to_string()

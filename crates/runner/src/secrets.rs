@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use palyra_bundle::output::Mask;
@@ -17,6 +18,27 @@ use crate::services::{DIRECTORY, label};
 
 fn directory(bundle: &str) -> PathBuf {
     Path::new(STORE).join(".secrets").join(bundle)
+}
+
+/// An empty file whose time of modification is [`masked_since`]. Changing that time needs no space.
+fn deletion_marker(bundle: &str) -> PathBuf {
+    directory(&format!(".{bundle}.deleted"))
+}
+
+/// When a value was last deleted. Older output may have a secret that [`mask`] does not know.
+pub(super) fn masked_since(bundle: &str) -> SystemTime {
+    let found = fs::metadata(deletion_marker(bundle)).or_else(|_| fs::metadata(directory(bundle)));
+    found.and_then(|found| found.modified()).unwrap_or(UNIX_EPOCH)
+}
+
+/// If the marker cannot be written, the time of the directory stands in for it, which every deletion changes.
+pub(super) fn set_masked_since(bundle: &str, time: SystemTime) {
+    let path = deletion_marker(bundle);
+    let marked = files::open_append(&path, Folder::Data)
+        .and_then(|file| file.set_modified(time).and_then(|()| file.sync_all()));
+    if marked.is_err() {
+        let _ = fs::remove_file(path);
+    }
 }
 
 /// The names of the bundle's files. A value has that of its source, and a filled template has any other.
@@ -52,6 +74,7 @@ pub(super) fn credentials<'a>(copy: &Installed, service: &'a Service) -> Vec<(&'
 
 /// Stores the values of a checked configuration. Without a value, the machine must have it already.
 pub(super) fn save(bundle: &str, config: &Config, values: &BTreeMap<String, String>) -> Result<(), String> {
+    let since = masked_since(bundle);
     for (credential, source) in &config.secrets {
         let path = directory(bundle).join(source);
         match values.get(source) {
@@ -64,6 +87,7 @@ pub(super) fn save(bundle: &str, config: &Config, values: &BTreeMap<String, Stri
             }
         }
     }
+    set_masked_since(bundle, since);
     Ok(())
 }
 
@@ -145,8 +169,7 @@ pub(super) fn delete(bundle: &str, sources: &BTreeSet<String>) -> Result<(), Str
         if stays {
             continue;
         }
-        let path = directory(bundle).join(name);
-        remove(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        remove(bundle, &name)?;
     }
     Ok(())
 }
@@ -156,14 +179,17 @@ pub(super) fn collect(bundle: &str) {
     let Ok(state) = store().state(bundle) else { return };
     let named = state.secrets();
     for name in names(bundle).filter(|name| !named.contains(name)) {
-        let path = directory(bundle).join(name);
-        if !units::uses(bundle, &path) {
-            let _ = remove(&path);
+        if !units::uses(bundle, &directory(bundle).join(&name)) {
+            let _ = remove(bundle, &name);
         }
     }
 }
 
-fn remove(path: &Path) -> io::Result<()> {
-    fs::remove_file(path)?;
-    files::sync_parent(path)
+fn remove(bundle: &str, name: &str) -> Result<(), String> {
+    if secret_of(name).is_some() {
+        set_masked_since(bundle, SystemTime::now());
+    }
+    let path = directory(bundle).join(name);
+    let removed = fs::remove_file(&path).and_then(|()| files::sync_parent(&path));
+    removed.map_err(|error| format!("{}: {error}", path.display()))
 }

@@ -220,6 +220,7 @@ async fn execute(
     );
     let switch = Vec::from_iter(switch.split(' ').filter(|_| !account.uid.is_root()));
     let version = std::env::var(VERSION).unwrap_or(env!("CARGO_PKG_VERSION").to_owned());
+    let logs_since = logs::readable_since(settings, standard::log_unit(&program));
     let environment = [
         ("PATH", PATH),
         ("HOME", account.dir.to_str().unwrap_or("/")),
@@ -235,6 +236,7 @@ async fn execute(
             job_file(&request.device).map_or("", |_| &request.device),
         ),
         (VERSION, &version),
+        ("PALYRA_LOGS_SINCE", &logs_since),
     ];
     let signals = Signals::new(false).map_err(|error| error.to_string())?;
     let (stop, mut stopped) = watch::channel(None);
@@ -265,7 +267,7 @@ async fn execute(
     };
     result.log_tail = output.lock().unwrap_or_else(PoisonError::into_inner).tail();
     if let Some(unit) = standard::log_unit(&program) {
-        logs::mask_result(unit, &mut result.payload)?;
+        logs::mask_result(settings, unit, &logs_since, &mut result.payload)?;
     }
     Ok(Outcome::Stored(Box::new(result)))
 }

@@ -6,7 +6,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use palyra_bundle::life::switch::{self, Found, Step, Wanted};
 use palyra_bundle::{AGENT, KEYS, explain};
@@ -148,7 +148,11 @@ fn perform_one(settings: &Settings, request: &Activate, found: &Found, step: Ste
             units::run(settings, request, copy.as_ref()).map_err(Refusal::NotStarted)?;
         }
         Step::RewriteUnits(copy) => units::rewrite(settings, &store().installed(name, &copy))?,
-        Step::RestartServices => units::restart(name)?,
+        Step::RestartServices => {
+            units::restart(name)?;
+            // The old processes had the withdrawn values until now.
+            secrets::set_masked_since(name, SystemTime::now());
+        }
         Step::FailAsMissing => {
             let cause = format!("the root runner lacks this version of {name}; install it again");
             return Err(Refusal::NotStarted(cause));
