@@ -255,6 +255,13 @@ pub(crate) async fn output(name: &str, services: Vec<String>) -> palyra_bundle::
     serde_json::from_str(&payload).map_err(|error| failure(error.to_string()))
 }
 
+/// Asks the runner for room, if the disk of `dir` has less than `bytes` free. The caller checks the outcome. Blocks.
+pub(crate) fn reclaim(name: &str, dir: &Path, bytes: u64) {
+    if crate::base::sys::disk(dir).is_some_and(|(_, free)| free < bytes) && palyra_runner::knows(name) {
+        drop(Handle::current().block_on(ask(&Request::Reclaim(name.to_owned(), bytes))));
+    }
+}
+
 /// What systemd knows about the service with this label.
 pub(crate) async fn show(label: &str) -> Option<Properties> {
     let asked = timeout(READ_WAIT, ask(&Request::Show(label.to_owned()))).await;

@@ -81,16 +81,54 @@ pub(super) fn copy_of(bundle: &str) -> DataCopy {
 
 /// Checks that the data can be copied, and could be put back.
 pub(super) fn check_room(bundle: &str) -> Result<(), String> {
-    measure(bundle).map_err(|error| format!("the data of {bundle} cannot be copied for the trial: {error}"))
+    let checked = needs(bundle).and_then(|needed| {
+        make_room(bundle, &root(), needed.bytes)?;
+        check_fits(&needed)
+    });
+    checked.map_err(|error| format!("the data of {bundle} cannot be copied for the trial: {error}"))
 }
 
-fn measure(bundle: &str) -> io::Result<()> {
+/// Likewise, but without deleting the data of a failed version.
+pub(super) fn has_room(bundle: &str) -> bool {
+    needs(bundle).and_then(|needed| check_fits(&needed)).is_ok()
+}
+
+/// Deletes the data of the bundle's failed version, if only they keep the disk of `dir` from having `bytes` free. A
+/// version that has filled the disk must not block its own correction.
+pub(super) fn make_room(bundle: &str, dir: &Path, bytes: u64) -> io::Result<()> {
+    let lacking = bytes.saturating_sub(free_bytes(dir)?);
+    if lacking > 0
+        && usage(bundle, FAILED)?.bytes >= lacking
+        && dir.metadata()?.dev() == root().metadata()?.dev()
+    {
+        tracing::warn!(
+            "deleting the data of the failed version of {bundle}, because an installation needs the room"
+        );
+        delete_failed(bundle).map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
+/// An amount of a file system.
+struct Usage {
+    bytes: u64,
+    inodes: u64,
+}
+
+/// What a copy of the data needs.
+fn needs(bundle: &str) -> io::Result<Usage> {
     files::make_dir(Path::new(PRIVATE), 0o700, Folder::Any)?;
     files::make_dir(&root(), 0o755, Folder::Any)?;
     remove(&partial(bundle))?;
     check_renamable(bundle)?;
-    let (mut bytes, mut inodes) = (BALLAST_BYTES + MARGIN, 0);
-    let mut unseen: Vec<PathBuf> = entries(&root(), bundle, "")?
+    let mut needed = usage(bundle, "")?;
+    needed.bytes += BALLAST_BYTES + MARGIN;
+    Ok(needed)
+}
+
+fn usage(bundle: &str, suffix: &str) -> io::Result<Usage> {
+    let (mut bytes, mut inodes) = (0, 0);
+    let mut unseen: Vec<PathBuf> = entries(&root(), bundle, suffix)?
         .iter()
         .map(|name| root().join(name))
         .collect();
@@ -111,16 +149,26 @@ fn measure(bundle: &str) -> io::Result<()> {
             );
         }
     }
-    let disk = nix::sys::statvfs::statvfs(&root())?;
+    Ok(Usage { bytes, inodes })
+}
+
+fn free_bytes(dir: &Path) -> io::Result<u64> {
+    let disk = nix::sys::statvfs::statvfs(dir)?;
     let free = disk.blocks_available() as u128 * disk.fragment_size() as u128;
+    Ok(u64::try_from(free).unwrap_or(u64::MAX))
+}
+
+fn check_fits(&Usage { bytes, inodes }: &Usage) -> io::Result<()> {
+    let free = free_bytes(&root())?;
     let place = root().display().to_string();
-    if free < u128::from(bytes) {
-        let (needed, free) = (bytes.div_ceil(MIB), free / u128::from(MIB));
+    if free < bytes {
+        let (needed, free) = (bytes.div_ceil(MIB), free / MIB);
         return Err(io::Error::other(format!(
             "that needs {needed} MiB in {place}, which has {free} MiB free"
         )));
     }
-    if disk.files() != 0 && disk.files_available() < inodes {
+    let disk = nix::sys::statvfs::statvfs(&root())?;
+    if disk.files() != 0 && (disk.files_available() as u128) < u128::from(inodes) {
         return Err(io::Error::other(format!(
             "that needs {inodes} free inodes in {place}"
         )));

@@ -74,7 +74,7 @@ pub(super) fn install(
             reserved
                 .map_err(|error| no_room(format!("no space can be set aside for the way back: {error}")))?;
         }
-        if switch::copies_data(&found.state, &copy, new.restores_data()) {
+        if switch::needs_room(&found.state, &copy, new.restores_data()) {
             data::check_room(&name).map_err(no_room)?;
         }
         let staged = store().installed(&name, &copy);

@@ -184,6 +184,8 @@ pub enum Request {
     Output(String, Vec<String>),
     /// Returns the [`services::Properties`] of the service with this label.
     Show(String),
+    /// Deletes the data of this bundle's failed version, if the agent's disk has this many bytes free only then.
+    Reclaim(String, u64),
 }
 
 /// Says which version of a bundle the agent runs. The runner ends its trial of any other, and starts the services.

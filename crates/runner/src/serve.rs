@@ -139,6 +139,7 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, Refusal> {
                 serde_json::to_vec(&properties).unwrap_or_default(),
             ));
         }
+        Request::Reclaim(name, bytes) => steps::reclaim(&settings, &name, bytes)?,
         Request::Remove(name) => steps::remove(&settings, &name)?,
         Request::Activate(request) => {
             // It may wait for a lock, which needs the runtime's timers.

@@ -73,9 +73,11 @@ fn find(name: &str) -> Result<Found, Refusal> {
         ..Found::default()
     };
     if let Some(tried) = found.state.tried() {
+        let is_rollback = found.state.is_rollback(tried);
         let tried = store().installed(name, tried);
         found.trial_restores_data = tried.head().is_ok_and(|head| head.manifest().restores_data());
         found.trial_has_units = units::any_runs(&tried);
+        found.has_room = is_rollback && found.trial_restores_data && data::has_room(name);
     }
     Ok(found)
 }
@@ -107,6 +109,12 @@ pub(super) fn remove(settings: &Settings, name: &str) -> Result<(), Refusal> {
     let at_once = Activate::none(name, Duration::ZERO);
     change(name, |found| {
         perform(settings, &at_once, found, switch::remove(found))
+    })
+}
+
+pub(super) fn reclaim(settings: &Settings, name: &str, bytes: u64) -> Result<(), Refusal> {
+    change(name, |_| {
+        data::make_room(name, &settings.data_dir, bytes).map_err(|error| error.to_string().into())
     })
 }
 

@@ -192,7 +192,10 @@ full_disk() {
     says '1 working' deploy acme-fe 3 small
     trial='trial.restore_data = true' push_service acme-fe 4 "$fills" "$secret"
     fails 7 'version 3 runs again' deploy acme-fe 4 small
-    on small 'cd /var/lib/private/palyra-apps; mv acme-fe.d.failed/cache acme-fe.d/; truncate -s -40M acme-fe.d/cache'
+    # The failed version's data fill the disk, and give way to the next installation.
+    fails 7 'version 3 runs again' palyra deployment retry acme-fe
+    on small 'cd /var/lib/private/palyra-apps; mv acme-fe.d.failed/cache acme-fe.d/'
+    on small 'truncate -s -40M /var/lib/palyra-apps/acme-fe.d/cache'
     pid=$(main_pid small acme-fe.d)
     fails 7 'cannot be copied.*nothing was stopped' palyra deployment retry acme-fe
     says "^$pid\$" main_pid small acme-fe.d

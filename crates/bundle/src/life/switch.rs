@@ -34,6 +34,8 @@ pub struct Found {
     pub trial_restores_data: bool,
     /// Whether a unit runs the version on trial.
     pub trial_has_units: bool,
+    /// Whether a copy of the data would fit. It matters only before the trial of a rollback.
+    pub has_room: bool,
 }
 
 /// The version that the agent wants to run.
@@ -50,7 +52,7 @@ pub struct Wanted<'a> {
 /// One step of the root runner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Fail unless a copy of the data fits on the disk.
+    /// Fail unless a copy of the data fits on the disk, if necessary in place of a failed version's data.
     CheckRoom,
     /// Stop all services of the bundle, and durably delete their units.
     DeleteUnits,
@@ -78,9 +80,9 @@ pub enum Step {
     FailAsUndecided,
 }
 
-/// Whether the trial of `copy` begins with a copy of the data. A rollback keeps the present data, and needs no room.
+/// Whether `copy` is refused unless the data can be copied. A rollback must work without free space.
 #[must_use]
-pub fn copies_data(state: &State, copy: &Unpacked, restores_data: bool) -> bool {
+pub fn needs_room(state: &State, copy: &Unpacked, restores_data: bool) -> bool {
     restores_data && !state.is_current(copy) && !state.is_rollback(copy)
 }
 
@@ -203,8 +205,12 @@ fn settle_trial(found: &Found, wanted: Wanted<'_>) -> (Vec<Step>, State) {
         if has_copy {
             steps.push(Step::DeleteDataCopy);
         }
-    } else if !has_copy && !found.trial_has_units && copies_data(&state, tried, found.trial_restores_data) {
-        steps.extend([Step::CheckRoom, Step::DeleteUnits, Step::CopyData]);
+    } else if !has_copy && !found.trial_has_units && found.trial_restores_data {
+        if !state.is_rollback(tried) {
+            steps.extend([Step::CheckRoom, Step::DeleteUnits, Step::CopyData]);
+        } else if found.has_room {
+            steps.extend([Step::DeleteUnits, Step::CopyData]);
+        }
     }
     (steps, state)
 }

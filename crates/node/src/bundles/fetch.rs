@@ -19,6 +19,7 @@ use serde::Deserialize;
 use super::{Bundles, explain, refusal};
 use crate::base::long::Job;
 use crate::base::sys;
+use crate::runner_client;
 
 /// The input schema of a job that installs a version.
 pub(crate) const INPUT: &str = concat!(
@@ -119,8 +120,12 @@ pub(crate) async fn fetch(
             archive: None,
         });
     }
-    let (keys, own) = (bundles.keys(), dir.clone());
-    let trust = blocking(move || keys.read().and_then(|trust| prepare(&own).map(|()| trust))).await?;
+    let (keys, own, bundle) = (bundles.keys(), dir.clone(), name.clone());
+    let trust = blocking(move || {
+        keys.read()
+            .and_then(|trust| prepare(&bundle, &own).map(|()| trust))
+    })
+    .await?;
 
     job.progress(0, &format!("checking {id}"));
     let path = dir.join("head");
@@ -194,7 +199,7 @@ async fn find_stored(
 }
 
 /// Creates a download's directory, and deletes those of other versions.
-fn prepare(dir: &Path) -> palyra_bundle::Result<()> {
+fn prepare(name: &str, dir: &Path) -> palyra_bundle::Result<()> {
     let others = dir.parent().and_then(|parent| fs::read_dir(parent).ok());
     for other in others
         .into_iter()
@@ -203,6 +208,9 @@ fn prepare(dir: &Path) -> palyra_bundle::Result<()> {
         .filter(|other| other.path() != dir)
     {
         let _ = fs::remove_dir_all(other.path());
+    }
+    if let Some(existing) = dir.ancestors().find(|ancestor| ancestor.exists()) {
+        runner_client::reclaim(name, existing, RESERVE);
     }
     make_dir(dir, 0o755, Folder::Data).map_err(|error| Error::io("create", dir, &error))
 }
@@ -214,6 +222,7 @@ fn check_space(verified: &Verified, dir: &Path) -> palyra_bundle::Result<()> {
     let present: u64 = partial.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
     let files = archive.unpacked_size() + archive.files.len() as u64 * BLOCK;
     let needed = archive.size.saturating_sub(present) + files + RESERVE;
+    runner_client::reclaim(&verified.name, dir, needed);
     match sys::disk(dir) {
         Some((_, free)) if free < needed => Err(refusal(
             code::FULL,

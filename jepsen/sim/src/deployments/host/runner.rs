@@ -62,6 +62,7 @@ impl Host {
         Found {
             data_copy: self.system.data_copy,
             trial_restores_data: tried.is_some_and(|copy| self.catalog.build_of(copy).restores_data()),
+            has_room: self.system.disk.check_room().is_ok(),
             trial_has_units: self
                 .system
                 .units
@@ -91,7 +92,7 @@ impl Host {
             dir,
             ..staged.clone()
         };
-        if switch::copies_data(&state, &copy, build.restores_data()) {
+        if switch::needs_room(&state, &copy, build.restores_data()) {
             self.run_step(Step::CheckRoom, None)?;
         }
         let values = self.request(job).delivery.unwrap_or_default().values;
@@ -109,7 +110,7 @@ impl Host {
         self.run_step(Step::Save(Box::new(state)), None)
     }
 
-    /// The ledger has its own definition of a rollback, so that a wrong [`switch::copies_data`] is detected.
+    /// The ledger has its own definition of a rollback, so that a wrong [`switch::needs_room`] is detected.
     fn record_installation(&mut self, state: &State, copy: &Unpacked) {
         let ledger = &mut self.system.ledger;
         ledger.earlier.extend(state.current().cloned());
