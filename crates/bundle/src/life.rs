@@ -62,6 +62,8 @@ pub struct Life {
     queue: VecDeque<Job>,
     /// The withdrawn secrets that wait for the end of a job.
     to_withdraw: BTreeSet<String>,
+    /// The secrets that the root runner still has after the loss of the agent's state.
+    orphaned_secrets: BTreeSet<String>,
     /// Whether an [`Effect::Run`] has not been answered.
     is_awaiting_answer: bool,
     /// Until when the applications may postpone their stop.
@@ -108,7 +110,10 @@ impl Life {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         let has_work = self.job.is_some() || !self.queue.is_empty() || !self.chores.are_done();
-        self.state == State::default() && self.damage.is_none() && !has_work
+        self.state == State::default()
+            && self.damage.is_none()
+            && self.orphaned_secrets.is_empty()
+            && !has_work
     }
 
     fn apply(&mut self, event: Event) {
@@ -241,6 +246,7 @@ impl Life {
         }
         let pending = self.pending();
         let mut report = self.state.report();
+        report.secrets.extend(self.orphaned_secrets.iter().cloned());
         report.is_altered = self.difference.is_some();
         let damage = self.damage.as_ref().map(|error| error.message.clone());
         report.problem = pending

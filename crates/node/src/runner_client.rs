@@ -222,10 +222,20 @@ pub(crate) async fn activate(data: &Path, request: Activate) -> palyra_bundle::R
     // A copy whose manifest is damaged may have a trial too.
     let mut heads = copies(&request.name).into_iter().map(|copy| copy.head().ok());
     let has_trial = heads.any(|head| head.is_none_or(|head| head.manifest().trial.is_some()));
-    if Settings::of(data).is_some() && (has_trial || has_units(&request.name)) {
-        ask(&Request::Activate(request)).await?;
+    if Settings::of(data).is_none() || !(has_trial || has_units(&request.name)) {
+        return Ok(());
     }
-    Ok(())
+    let state = palyra_runner::state_of(data, &request.name);
+    let is_current = state.current().is_some_and(|copy| {
+        Some(&copy.release.digest) == request.digest.as_ref() && copy.config.digest() == request.config
+    });
+    let changes_nothing = is_current && state.tried().is_none() && !request.repairs;
+    match send(&Request::Activate(request)).await {
+        Ok(stream) => response(stream).await.map(drop),
+        // The owner may have turned the runner off.
+        Err(_) if changes_nothing => Ok(()),
+        Err(cause) => Err(failure(cause)),
+    }
 }
 
 /// Makes the runner delete the values of secrets.

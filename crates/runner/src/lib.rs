@@ -327,6 +327,18 @@ pub fn knows(bundle: &str) -> bool {
     Path::new(STORE).join(bundle).exists() || has_units(bundle)
 }
 
+/// The names of the bundles that the runner has for the agent in `data`. Blocks.
+pub fn bundles(data: &Path) -> Vec<String> {
+    Settings::of(data).map_or(Vec::new(), |_| store().names())
+}
+
+/// The runner's state of a bundle of the agent in `data`. The default one if it has none that can be read. Blocks.
+pub fn state_of(data: &Path, bundle: &str) -> palyra_bundle::State {
+    Settings::of(data)
+        .and_then(|_| store().state(bundle).ok())
+        .unwrap_or_default()
+}
+
 /// The units whose logs a signed bundle opens to `logs.read`. Blocks.
 pub fn units_with_shared_logs() -> Vec<String> {
     let mut all = Vec::new();

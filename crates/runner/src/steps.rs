@@ -14,6 +14,9 @@ use palyra_host::files::{self, Folder};
 
 use super::{Activate, STORE, Settings, data, secrets, store, units};
 
+/// A lock file for each bundle. It is in memory, so that it can be created on a full disk.
+const LOCKS: &str = "/run/palyra-runner-locks";
+
 /// Why the runner has not served a request.
 pub(super) enum Refusal {
     /// Any trial is settled, and only the services are not as they should be.
@@ -33,10 +36,10 @@ impl From<palyra_bundle::Error> for Refusal {
     }
 }
 
-/// Makes one change to the store at a time, and then deletes the versions and secrets that nothing uses.
+/// Makes one change to a bundle at a time, and then deletes the versions and secrets that nothing uses.
 pub(super) fn change(name: &str, work: impl FnOnce(&Found) -> Result<(), Refusal>) -> Result<(), Refusal> {
     palyra_bundle::check_name(name)?;
-    let _lock = lock().map_err(|error| format!("{STORE}: {error}"))?;
+    let _locks = lock(name).map_err(|error| format!("{STORE}: {error}"))?;
     let done = work(&find(name)?);
     store().collect(name, &|path| units::uses(name, path) || is_locked(path));
     secrets::collect(name);
@@ -45,11 +48,15 @@ pub(super) fn change(name: &str, work: impl FnOnce(&Found) -> Result<(), Refusal
     done
 }
 
-fn lock() -> io::Result<File> {
+/// A slow change of one bundle must not delay the undo or the withdrawal of another. Release 0.4 locks the whole store.
+fn lock(name: &str) -> io::Result<[File; 2]> {
     fs::create_dir_all(STORE)?;
-    let file = files::open_append(&Path::new(STORE).join(".lock"), Folder::Any)?;
-    file.lock()?;
-    Ok(file)
+    let of_store = files::open_append(&Path::new(STORE).join(".lock"), Folder::Any)?;
+    of_store.lock_shared()?;
+    files::make_dir(Path::new(LOCKS), 0o700, Folder::Any)?;
+    let of_bundle = files::open_append(&Path::new(LOCKS).join(name), Folder::Any)?;
+    of_bundle.lock()?;
+    Ok([of_store, of_bundle])
 }
 
 /// Whether a running job uses this directory or settings file.

@@ -148,6 +148,9 @@ impl Life {
             Ok(answer) => answer,
             Err(error) => return self.on_chore_failed(chore, error),
         };
+        if matches!(chore, Chore::Switch | Chore::Forget) && !self.orphaned_secrets.is_empty() {
+            self.chores.add([Chore::Load]);
+        }
         // The observations so far were of the services before the switch.
         if chore == Chore::Switch && self.switch_error().is_some() {
             self.watch = Watch::changing(self.now);
@@ -157,10 +160,16 @@ impl Life {
         }
         match (chore, answer) {
             (Chore::Save, _) => self.is_disk_in_doubt = false,
-            (_, Answer::Loaded(stored)) if self.is_disk_in_doubt => {
+            (_, Answer::Loaded(stored, _)) if self.is_disk_in_doubt => {
                 self.is_disk_in_doubt = stored.current() != self.state.current();
             }
-            (_, Answer::Loaded(stored)) => self.adopt(*stored),
+            (_, Answer::Loaded(stored, secrets_of_runner)) => {
+                self.adopt(*stored);
+                self.orphaned_secrets = secrets_of_runner;
+                if self.state.running().is_some() {
+                    self.orphaned_secrets.clear();
+                }
+            }
             (
                 _,
                 Answer::Inspected {
@@ -242,7 +251,7 @@ impl Life {
     /// Records the withdrawn secrets. The configuration names them until the root runner has deleted them, because the
     /// runner recognises the verdict of a trial by the configuration's digest.
     pub(super) fn withdraw_secrets(&mut self) {
-        let held = &std::mem::take(&mut self.to_withdraw) & &self.state.secrets();
+        let held = &std::mem::take(&mut self.to_withdraw) & &(&self.state.secrets() | &self.orphaned_secrets);
         if held.is_subset(&self.state.withdrawn) {
             return;
         }

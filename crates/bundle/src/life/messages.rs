@@ -138,8 +138,8 @@ pub struct Activation {
 pub enum Answer {
     /// The action is complete.
     Done,
-    /// The stored state; the default one if there is none.
-    Loaded(Box<State>),
+    /// The stored state, which is the default one if there is none, and the secrets in the root runner's state.
+    Loaded(Box<State>, BTreeSet<String>),
     /// The version is ready.
     Staged {
         /// Its directory and its configuration.

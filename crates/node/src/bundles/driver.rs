@@ -1,4 +1,4 @@
-//! Drives the [`Life`] of each bundle in a task of its own: it passes events to [`life::step`], and performs the effects.
+//! Drives the [`Life`] of each bundle in its own task: it passes events to [`life::step`], and performs the effects.
 //!
 //! Invariants: every decision is the life's; nothing here needs the cluster; once the agent is stopping, no further
 //! effect is performed, and the next agent continues from the stored state.
@@ -67,6 +67,12 @@ pub(crate) fn start(context: &Arc<Context>) {
     for name in names(&context.bundles.store) {
         let postpone_ms = millis(services::postponement(&context.data, Some(&name)).left());
         send(context, &name, Event::AgentStarted { postpone_ms }, None);
+    }
+    // If the agent's store was deleted, the secrets of the services must still be reported and withdrawn.
+    for name in palyra_runner::bundles(&context.data) {
+        if !palyra_runner::state_of(&context.data, &name).secrets().is_empty() {
+            send(context, &name, Event::Woke, None);
+        }
     }
 }
 
@@ -191,8 +197,14 @@ impl Driver {
         let name = self.name.clone();
         match action {
             Action::Load => {
-                let state = blocking(move || context.bundles.store.state(&name)).await?;
-                return Ok(Answer::Loaded(Box::new(state)));
+                return blocking(move || {
+                    let state = context.bundles.store.state(&name)?;
+                    Ok(Answer::Loaded(
+                        Box::new(state),
+                        palyra_runner::state_of(&context.data, &name).secrets(),
+                    ))
+                })
+                .await;
             }
             Action::Save(state) => blocking(move || context.bundles.store.save(&name, &state)).await?,
             Action::Stage { kept: Some(kept), .. } => {

@@ -127,7 +127,12 @@ impl Host {
     fn perform(&mut self, action: Action) -> Result<Answer, Abort> {
         self.fault_point()?;
         match action {
-            Action::Load => return Ok(Answer::Loaded(Box::new(self.store.load()?))),
+            Action::Load => {
+                return Ok(Answer::Loaded(
+                    Box::new(self.store.load()?),
+                    self.runner_state().secrets(),
+                ));
+            }
             Action::Stage { job, kept } => return self.stage(self.request(&job), kept),
             Action::ReadOutput(_) => return Ok(Answer::Output("till:\ncannot sell\n".to_owned())),
             Action::Inspect(copy) => {
