@@ -194,6 +194,16 @@ impl Service {
                     "the template {file:?} has the name of another template, or of a secret"
                 ));
             }
+            if let Some(text) = self
+                .args
+                .iter()
+                .chain(self.env.values())
+                .find(|text| is_wrong_reference(text, template))
+            {
+                return Err(format!(
+                    "{text:?} is not the path of the filled template; write {{{name}}}"
+                ));
+            }
             for archive in archives {
                 let entry = archive.files.iter().find(|entry| entry.path == template.path());
                 let entry = entry.ok_or(format!(
@@ -210,6 +220,15 @@ impl Service {
         }
         Ok(())
     }
+}
+
+/// Whether an argument names the unfilled template, in which a placeholder would be the password, or misspells it.
+fn is_wrong_reference(text: &str, template: &Template) -> bool {
+    let right = format!("{{{}}}", template.name());
+    text.split(['=', ' ']).any(|word| {
+        word.trim_start_matches("./") == template.path()
+            || (word != right && word.eq_ignore_ascii_case(&right))
+    })
 }
 
 fn is_variable(name: &str) -> bool {
@@ -248,6 +267,9 @@ pub(crate) fn validate(manifest: &Manifest) -> Result<(), String> {
                 "the service {name:?}: {other:?} in `after` is not a service of this bundle"
             ));
         }
+    }
+    for service in all {
+        let name = &service.name;
         if service.ready_port.is_some() && all.iter().all(|other| !other.after.contains(name)) {
             return Err(format!(
                 "the service {name:?}: `ready_port` has no effect, because no service comes `after` it"

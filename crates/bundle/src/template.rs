@@ -26,6 +26,8 @@ pub enum Syntax {
     /// The rules are not known, so each value must be a plain word.
     #[default]
     Plain,
+    /// White space separates the fields, and nothing is quoted, as in Mosquitto.
+    Words,
     /// Redis and Valkey.
     Redis,
     /// nginx.
@@ -76,6 +78,8 @@ struct Scanner {
     /// Whether the directive has no word yet.
     is_at_start: bool,
     previous: char,
+    /// The indentation of the line that has opened a block scalar of YAML, in which nothing can be escaped.
+    block_indentation: Option<usize>,
 }
 
 impl Template {
@@ -117,6 +121,7 @@ fn fill_line(
 ) -> Result<String, String> {
     let mut filled = String::new();
     let mut rest = line;
+    scanner.follow_block(line);
     while let Some((before, opened)) = rest.split_once("{{") {
         scanner.read(before);
         filled += before;
@@ -169,6 +174,39 @@ impl Scanner {
             is_lost: false,
             is_at_start: true,
             previous: '\n',
+            block_indentation: None,
+        }
+    }
+
+    fn follow_block(&mut self, line: &str) {
+        let indentation = line.len() - line.trim_start_matches([' ', '-']).len();
+        let is_inside = self.block_indentation.is_some_and(|outer| indentation > outer);
+        if self.syntax != Syntax::Json || line.trim().is_empty() || is_inside {
+            return;
+        }
+        let last_word = line
+            .split_whitespace()
+            .take_while(|word| !word.starts_with('#'))
+            .last()
+            .unwrap_or("");
+        let indicator = last_word.trim_end_matches(|character| "+-123456789".contains(character));
+        // In `- |`, the text may begin right below the indicator.
+        let is_item = line[indentation..].starts_with(indicator);
+        self.block_indentation = ["|", ">"]
+            .contains(&indicator)
+            .then_some(indentation.saturating_sub(usize::from(is_item)));
+    }
+
+    /// Whether a placeholder before `after` is in a key of JSON, TOML or YAML.
+    fn is_in_key(&self, after: &str) -> bool {
+        match self.quote {
+            Some(quote) => after
+                .split_once(quote)
+                .is_some_and(|(_, rest)| rest.trim_start().starts_with([':', '='])),
+            None => {
+                let rest = after.trim_start_matches(is_plain).trim_start();
+                rest.starts_with('=') || rest.split_whitespace().next() == Some(":")
+            }
         }
     }
 
@@ -198,7 +236,7 @@ impl Scanner {
         let separators = match self.syntax {
             Syntax::Json => " \t\r\n=:,[{",
             Syntax::Nginx => " \t\r\n;",
-            Syntax::Plain | Syntax::Redis => " \t\r\n",
+            Syntax::Plain | Syntax::Words | Syntax::Redis => " \t\r\n",
         };
         let begins_word = separators.contains(self.previous);
         match (self.quote, character) {
@@ -237,7 +275,8 @@ impl Scanner {
         let is_whole =
             " \t\n".contains(self.previous) && after.chars().next().is_none_or(|next| ends.contains(next));
         match self.quote {
-            _ if self.is_in_comment => Position::Elsewhere,
+            _ if self.is_in_comment || self.block_indentation.is_some() => Position::Elsewhere,
+            _ if self.syntax == Syntax::Json && self.is_in_key(after) => Position::Directive,
             _ if self.is_at_start && self.syntax != Syntax::Json => Position::Directive,
             _ if self.is_lost || self.syntax == Syntax::Plain => Position::Elsewhere,
             Some('"') => Position::Quoted,
@@ -257,13 +296,25 @@ fn place(value: &str, syntax: Syntax, position: Position) -> Result<String, Stri
     let is_word = !value.is_empty() && value.chars().all(is_plain);
     let remedy = match syntax {
         Syntax::Plain => "give the template a `syntax`",
-        _ => "put the placeholder between double quotes",
+        _ => "put the placeholder between double quotes, in a field of its own",
     };
     match position {
         Position::Directive => {
             Err("would be the name of a directive; a value can only fill a field".to_owned())
         }
         _ if is_word => Ok(value.to_owned()),
+        _ if syntax == Syntax::Words => {
+            let is_special = |character: char| {
+                character.is_whitespace() || character.is_control() || "\"'\\#;".contains(character)
+            };
+            if value.is_empty() || value.contains(is_special) {
+                return Err(
+                    "could leave its field, because it is empty or has white space or one of \"'\\#;"
+                        .to_owned(),
+                );
+            }
+            Ok(value.to_owned())
+        }
         Position::Quoted => escape(value, syntax),
         Position::Argument => Ok(format!("\"{}\"", escape(value, syntax)?)),
         Position::Elsewhere => Err(format!(
@@ -282,7 +333,7 @@ fn escape(value: &str, syntax: Syntax) -> Result<String, String> {
                 return Err("has a dollar sign or a control character, which nginx cannot quote".to_owned());
             }
             Syntax::Nginx if matches!(character, '"' | '\\') => escaped.extend(['\\', character]),
-            Syntax::Nginx | Syntax::Plain => escaped.push(character),
+            Syntax::Nginx | Syntax::Plain | Syntax::Words => escaped.push(character),
             Syntax::Redis => {
                 for byte in character.to_string().bytes() {
                     escaped += &format!("\\x{byte:02x}");

@@ -75,7 +75,7 @@ proptest! {
 
     #[test]
     fn no_value_adds_a_line_to_any_template(text in "[a@ \n\"'\\\\;#{}]{0,12}", value in HOSTILE) {
-        for syntax in [Syntax::Plain, Syntax::Redis, Syntax::Nginx, Syntax::Json] {
+        for syntax in [Syntax::Plain, Syntax::Words, Syntax::Redis, Syntax::Nginx, Syntax::Json] {
             if let Ok(filled) = fill(syntax, &text, &value) {
                 prop_assert_eq!(filled.matches(['\n', '\r', '\0']).count(), text.matches('\n').count());
             }
@@ -105,6 +105,10 @@ fn value_is_refused_where_it_cannot_be_quoted() {
         (Syntax::Nginx, "key \"a\nb \"@\";", "line 2"),
         (Syntax::Json, "{\"key\": @}", "between double quotes"),
         (Syntax::Redis, "key \"\\@\"", "follows a backslash"),
+        (Syntax::Words, "key @", "white space"),
+        (Syntax::Json, "key: |-\n  a\n\n  \"@\"", "line 4"),
+        (Syntax::Json, "@ = 1", "name of a directive"),
+        (Syntax::Json, "{\"a@\": 1}", "name of a directive"),
         (Syntax::Redis, "a b\n @ yes", "name of a directive"),
         (Syntax::Nginx, "a b; \"@\";", "name of a directive"),
     ] {
@@ -114,6 +118,8 @@ fn value_is_refused_where_it_cannot_be_quoted() {
             "{text}: {error}"
         );
     }
+    assert_eq!(fill(Syntax::Words, "key @", "a:b==").unwrap(), "key a:b==");
+    assert!(fill(Syntax::Json, "a: |\n  text\nb: \"@:@\"", "c d").is_ok());
     let saved = fill(Syntax::Redis, "\u{feff}# it's {{ \"{{\" }}\r\nkey @\r\n", "a b");
     assert_eq!(saved.unwrap(), "# it's {{\r\nkey \"a b\"\r\n");
 }
@@ -152,6 +158,8 @@ fn format_3_keeps_its_bytes_and_pack_finds_its_mistakes() {
         ("", "", "a {{ port }}", "is not settings.NAME"),
         ("", "", "a {{ settings.port", "not closed"),
         ("['db']", "['cache']", "", "not a service of this bundle"),
+        ("{db.conf}", "--config=./db.conf", "", "write {db.conf}"),
+        ("{db.conf}", "{DB.conf}", "", "write {db.conf}"),
         ("['db']", "[]", "", "`ready_port` has no effect"),
         ("name = 'db'", "name = 'db'\nafter = ['api']", "", "cycle"),
         ("{{ settings.port }}", "port", "", "`ready_port` must be"),

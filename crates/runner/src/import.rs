@@ -107,7 +107,7 @@ fn unusable(message: String) -> Error {
     Error {
         code: "N1272",
         message,
-        next: "correct that on the machine, or in a new version".to_owned(),
+        next: "correct that on the machine, in a setting or in a new version".to_owned(),
     }
 }
 
