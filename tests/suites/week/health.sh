@@ -90,8 +90,8 @@ migration() {
 push_service() {
     mkdir -p "$1"
     printf '#!/bin/sh\ncd "$HOME"\n%s\n' "$3" | install /dev/stdin "$1/run"
-    printf 'trial.start_within = "%s"\ntrial.healthy_for = "3s"\n%s\n[[service]]\nname = "d"\nprogram = "./run"\n%s\n' \
-        "${start_within:-6s}" "${trial:-}" "${4:-}" | push "$1" "$2" old-key
+    printf 'trial.start_within = "%s"\ntrial.healthy_for = "%s"\n%s\n[[service]]\nname = "d"\nprogram = "./run"\n%s\n' \
+        "${start_within:-6s}" "${healthy_for:-3s}" "${trial:-}" "${4:-}" | push "$1" "$2" old-key
 }
 deploy() { palyra deployment set "$1" --bundle "$1@$2" -l "fact.hostname=$3" --yes; } # deploy NAME VERSION MACHINE
 runs_forever='exec sleep infinity'
@@ -128,6 +128,58 @@ damage() {
     says 'will go back from 3.*data' palyra deployment rollback acme-da --dry-run
     undeploy acme-da till-2
     echo "deleted files and a changed mode were reported and repaired, and a slow start passed its trial"
+}
+
+# Services that look alive, on a machine without D-Bus.
+half_alive() {
+    local trial='trial.restore_data = true' healthy_for=8s
+    on till-3 'systemctl -q mask --runtime --now dbus.socket dbus.service'
+    push_service acme-ha 1 "sleep 6; [ ! -e migrated ] || exit 3; $runs_forever"
+    says '1 working' deploy acme-ha 1 till-3
+    push_service acme-ha 2 'touch migrated; (trap "" TERM; exec sleep 12) & sleep 2; exit 243'
+    fails 7 'version 1 runs again.*exited with status 243' deploy acme-ha 2 till-3
+    on till-3 'systemctl -q unmask --runtime dbus.socket dbus.service; systemctl start dbus'
+    trial='' push_service acme-ha 3 'touch migrated; exit 1'
+    fails 7 'version 1 is back, but fails too: the service d exited with status 3' deploy acme-ha 3 till-3
+    undeploy acme-ha till-3
+
+    # The second service waits for a port that the first no longer opens.
+    local api=$'ready_port = 8071\n[[service]]\nname = "api"\nprogram = "sleep"\nargs = ["1d"]\nafter = ["d"]'
+    trial='' healthy_for=1s
+    push_service acme-hb 1 "[ -e migrated ] || exec python3 -m http.server 8071; $runs_forever" "$api"
+    says '1 working' deploy acme-hb 1 till-3
+    push_service acme-hb 2 'touch migrated; exit 1' "$api"
+    fails 7 'fails too: the service api has not started in time' deploy acme-hb 2 till-3
+    undeploy acme-hb till-3
+    echo "a service with a surviving child, a late crash and a port that never opened were failing"
+}
+
+failed_rotation() {
+    local login='read -r value <"$CREDENTIALS_DIRECTORY/password"; echo "login with $value"'
+    local trial='trial.restore_data = true' entry=$'secrets = ["password"]\nshare_logs = true'
+    push_service acme-ro 1 "$login; [ ! -e new ] || { rm kept; exit 4; }; $runs_forever" "$entry"
+    push_service acme-ro 2 "$login; [ \${value#*y} = 1 ] || exit 1; $runs_forever" "$entry"
+    says '' palyra node label till-2 rotation=yes
+    echo canary1 | says '' palyra secret set ro --bundle acme-ro --credential password -l rotation=yes
+    says '1 working' deploy acme-ro 1 till-2
+    says '1 working' deploy acme-ro 2 till-2
+    echo canary2 | says '' palyra secret set ro --version 1
+    fails 7 'login with \[secret\]' palyra deployment wait acme-ro
+    says 'login with \[secret\]' palyra node invoke till-2 logs.read --set unit=palyra-app-acme-ro.d
+    lacks canary palyra node invoke till-2 logs.read --set unit=palyra-app-acme-ro.d
+
+    # The trial of a rollback has a copy of the data too.
+    on till-2 'cd /var/lib/palyra-apps/acme-ro.d; touch new kept'
+    fails 7 'version 2 runs again' deploy acme-ro 1 till-2
+    on till-2 'test -e /var/lib/palyra-apps/acme-ro.d/kept'
+
+    # The value is withdrawn although the agent has lost its store.
+    says '' palyra deployment rm acme-ro --yes
+    on till-2 'rm -r /var/lib/palyra-node/bundles/acme-ro; systemctl restart palyra-node'
+    says '' palyra secret rm ro --yes
+    await 90 "the deletion of the value" on till-2 '! grep -rs canary /var/lib/palyra-runner /run/credentials'
+    says '1 of 1 succeeded' palyra bundle uninstall acme-ro --node till-2 --yes
+    echo "the value of a failed rotation stayed out of the log, and a withdrawal needed no store of the agent"
 }
 
 other_systems() {
