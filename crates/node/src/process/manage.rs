@@ -85,6 +85,7 @@ pub(crate) fn remove(data: &DataDir, unit: &Unit) -> Result<()> {
     unit_files(Path::new(""), unit)
         .iter()
         .try_for_each(|(path, _)| put(path, None))?;
+    palyra_host::reserve::Reserve::of(Path::new(palyra_runner::UNITS)).remove();
     put(Path::new(SETTINGS), None)
 }
 
