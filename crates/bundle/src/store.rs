@@ -154,7 +154,7 @@ impl Store {
     /// The installed version, which may be on trial.
     ///
     /// # Errors
-    /// [`code::STATE`] or [`code::IO`]; [`code::MALFORMED`] for an invalid name. The other methods have these errors too.
+    /// [`code::STATE`] or [`code::IO`]; [`code::MALFORMED`] for an invalid name. So have the other methods.
     pub fn current(&self, name: &str) -> Result<Option<Installed>> {
         Ok(self.state(name)?.running().map(|copy| self.installed(name, copy)))
     }
@@ -221,7 +221,7 @@ impl Store {
         Ok(copy)
     }
 
-    /// Writes the manifest, the signatures and the settings of a staged copy. Returns whether the settings file changed.
+    /// Writes the manifest, the signatures and the settings of a staged copy. Returns whether the settings changed.
     ///
     /// # Errors
     /// [`code::IO`].

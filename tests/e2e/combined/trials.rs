@@ -4,11 +4,11 @@ use palyra_tests::lab::wait_for;
 
 use super::Site;
 
-/// Notes each run, waits while the file `hold` exists, and fails if `broken` does. Both are in the data directory.
+/// Notes each run, waits while the file `hold` exists, and fails if the file `broken` lists its version.
 const CHECK: &str = r#"#!/bin/sh
 echo "$1" >>tried
 while [ -e hold ]; do sleep 0.1; done
-[ ! -e broken ] || { echo "the till is down"; exit 1; }
+! grep -qsw "$1" broken || { echo "the till is down"; exit 1; }
 "#;
 
 impl Site {
@@ -47,7 +47,7 @@ fn bad_versions_stop_at_the_first_wave_and_leave_the_way_back_open() {
     ["1", "2", "3", "4", "5"]
         .into_iter()
         .for_each(|it| site.push_with_trial(it));
-    site.sh("touch n1/broken").ok();
+    site.sh("echo 5 >n1/broken").ok();
     site.run("bundle install app@5 --node n1 --yes").exits(
         12,
         "nothing is installed, because version 5 was not healthy*the till is down",
@@ -56,7 +56,7 @@ fn bad_versions_stop_at_the_first_wave_and_leave_the_way_back_open() {
     for version in [1, 2] {
         site.ok(format!("bundle install app@{version} --all --yes"));
     }
-    site.sh("touch n1/broken").ok();
+    site.sh("echo 3 4 >n1/broken").ok();
     for version in [3, 4] {
         site.run(format!("bundle install app@{version} --all --waves 1,100% --yes"))
             .exits(7, "version 2 runs again");
@@ -81,7 +81,7 @@ fn trial_ends_without_the_cluster_and_after_a_restart_or_a_cancellation() {
     site.run("node bundles --data-dir n1").exits(0, "app*2*trial*1");
     site.await_selection("bundle.app=1", "n1");
     site.lab.kill(1);
-    site.sh("touch n1/broken; rm n1/hold").ok();
+    site.sh("echo 2 >n1/broken; rm n1/hold").ok();
     site.repeat("node bundles --data-dir n1", |it| it.has("app*1*offered"));
     site.lab.start_replica(1);
     site.repeat("rollout results v2", |it| it.has("version 1 runs again"));

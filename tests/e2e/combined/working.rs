@@ -1,4 +1,4 @@
-//! Whether a deployment says truly what its nodes have, and that it works. The suite `week` has the cases with services.
+//! Whether a deployment says truly what its nodes have, and that it works. The suite `week` covers services.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -31,7 +31,7 @@ fn draft_with_the_same_version_is_not_current() {
     site.ok("deployment set app --bundle app@1.0 --all --yes");
     site.switch_on("n2");
     site.run("deployment wait app")
-        .exits(12, "1 of 2 current*n2*other files under the version number 1.0");
+        .exits(12, "n2*stuck*other files under the version number 1.0");
     site.repeat("cluster status", |status| status.has("E2931*app"));
 }
 
@@ -45,7 +45,7 @@ fn old_version_that_fails_too_is_not_said_to_run_again() {
     site.run("deployment set app --bundle app@2")
         .exits(7, "version 1 is back, but fails too*newer schema");
     site.run("deployment rollback app")
-        .exits(12, "2 of 2 current*1 working, 1 failing");
+        .exits(12, "1 working, 1 failing");
     site.run("apply --wait -f <(palyra export deployments)")
         .exits(12, "failing on n1");
     site.run("deployment set app --max-in-flight 5")

@@ -1,3 +1,5 @@
+//! Probes against local servers, and the parsing of their addresses.
+
 use super::*;
 use crate::{Action, Capability};
 

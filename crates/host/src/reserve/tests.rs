@@ -1,3 +1,5 @@
+//! Writes through the reserve, also on a full disk.
+
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 
 use super::small_disk::SmallDisk;
