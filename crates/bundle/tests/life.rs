@@ -129,7 +129,7 @@ impl Machine {
             return Err(Error::new(code::IO, "the disk has failed"));
         }
         Ok(match action {
-            Action::Load => Answer::Loaded(Box::new(self.stored.clone())),
+            Action::Load => Answer::Loaded(Box::new(self.stored.clone()), BTreeSet::new()),
             Action::Save(state) => {
                 self.stored = *state;
                 Answer::Done

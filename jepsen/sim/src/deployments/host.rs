@@ -75,7 +75,7 @@ impl Store {
     }
 
     fn write(&mut self, state: &State) {
-        if *state != State::default() {
+        if state.running().is_some() {
             self.is_deleted = false;
         }
         self.json = Some(serde_json::to_string(state).expect("a state can be encoded"));

@@ -33,8 +33,10 @@ impl Host {
     pub(crate) fn problems(&self) -> Vec<String> {
         let disk = &self.system.disk;
         let found = match self.store.load() {
-            _ if self.store.is_deleted && self.status.version.is_none() => Vec::new(),
-            _ if disk.is_full && disk.reserve == 0 => vec![("report-true", self.check_unwritable())],
+            _ if self.store.is_deleted && self.status.version.is_none() => {
+                vec![("report-true", self.check_without_state())]
+            }
+            _ if disk.is_full && disk.reserve == 0 => vec![("report-true", self.check_without_state())],
             Err(_) => vec![("works-or-says-why", self.check_damaged())],
             Ok(state) => vec![
                 ("report-true", self.check_report(state.current())),
@@ -95,13 +97,13 @@ impl Host {
         all_serve && (build.profile.checks.is_empty() || self.system.passes_check(services))
     }
 
-    /// On a disk that refuses every write, the stored state is behind. Good news must be true all the same.
-    fn check_unwritable(&self) -> Option<String> {
+    /// The stored state was deleted, or is behind on a disk that refuses writes. Good news must be true all the same.
+    fn check_without_state(&self) -> Option<String> {
         let report = &self.status.report;
         let says_working = report.condition == Some(Condition::Working);
         require!(
             !says_working || self.reported_version_serves(),
-            "on a full disk, the version does not work"
+            "without its state, the version does not work"
         );
         let are_reported = self
             .system
@@ -110,7 +112,7 @@ impl Host {
             .all(|source| report.secrets.contains(source));
         require!(
             are_reported || !report.problem.is_empty(),
-            "on a full disk, a secret is not reported"
+            "without its state, a secret is not reported"
         );
         None
     }
