@@ -250,13 +250,8 @@ async fn dispatch(global: &Global, client: &Client, verb: Verb) -> Result {
             how.run(global, client, call).await
         }
         Verb::Retry { which, no_wait } => {
-            finish(
-                global,
-                client,
-                &client.retry_deployment(which.request(global)).await?,
-                no_wait,
-            )
-            .await
+            let change = client.retry_deployment(which.request(global)).await?;
+            finish(global, client, &change, no_wait).await
         }
         Verb::Rollback { which, to, how } => {
             let call = async |seen: Option<u32>| {
