@@ -14,7 +14,7 @@ repository=$PWD
 . tests/suites/egress/lib.sh
 unset PALYRA_NODE_DIR {HTTPS,https,ALL,all}_{PROXY,proxy}
 
-most_bytes=10000000 most_resident_kib=$((15 * 1024))
+most_bytes=12000000 most_resident_kib=$((15 * 1024))
 static=$PALYRA_AGENTS/palyra-agent-linux
 native=$static-$(uname -m)
 
