@@ -37,7 +37,7 @@ pub enum Syntax {
     Json,
 }
 
-/// What a placeholder stands for.
+/// The variable that a placeholder names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Variable<'a> {
     /// `settings.NAME`

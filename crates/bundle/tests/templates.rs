@@ -25,7 +25,8 @@ fn fill(syntax: Syntax, text: &str, value: &str) -> Result<String, String> {
 /// Splits a file into words as Redis does, or as nginx does. The end of a directive is a word too.
 fn words(text: &str, syntax: Syntax) -> Vec<Vec<u8>> {
     let ends: &[u8] = if syntax == Syntax::Nginx { b";{}" } else { b"\n" };
-    let (mut all, mut bytes) = (Vec::new(), text.bytes().peekable());
+    let mut all = Vec::new();
+    let mut bytes = text.bytes().peekable();
     while let Some(first) = bytes.next() {
         let mut word = Vec::new();
         if ends.contains(&first) {

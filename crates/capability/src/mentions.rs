@@ -54,9 +54,16 @@ pub fn mentions(program: &Program, dir: &Path) -> BTreeSet<PathBuf> {
         .flat_map(|it| [words(it), words(&expand(it, &env))].concat());
     let arguments: BTreeSet<PathBuf> = arguments.map(path).collect();
     let mut all = BTreeSet::from([dir.to_owned(), dir.join(&program.path)]);
-    all.extend(env.iter().flat_map(|it| words(&it.1)).map(|it| dir.join(it)));
+    all.extend(
+        env.iter()
+            .flat_map(|(_, value)| words(value))
+            .map(|word| dir.join(word)),
+    );
     // A relative path may also start at another argument, as in `cd /srv && sh exchange/run.sh`.
-    let bases = arguments.iter().map(|it| dir.join(it)).filter(|it| it.is_dir());
+    let bases = arguments
+        .iter()
+        .map(|argument| dir.join(argument))
+        .filter(|path| path.is_dir());
     for base in bases.chain([dir.to_owned()]) {
         all.extend(arguments.iter().map(|it| base.join(it)));
     }

@@ -272,7 +272,7 @@ pub(crate) fn reclaim(name: &str, dir: &Path, bytes: u64) {
     }
 }
 
-/// What systemd knows about the service with this label.
+/// Asks the runner for the systemd properties of the service with this label.
 pub(crate) async fn show(label: &str) -> Option<Properties> {
     let asked = timeout(READ_WAIT, ask(&Request::Show(label.to_owned()))).await;
     serde_json::from_str(&asked.ok()?.ok()?).ok()

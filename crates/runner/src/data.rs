@@ -115,7 +115,7 @@ struct Usage {
     inodes: u64,
 }
 
-/// What a copy of the data needs.
+/// Prepares the directory for a copy of the data, and returns the space that the copy needs.
 fn needs(bundle: &str) -> io::Result<Usage> {
     files::make_dir(Path::new(PRIVATE), 0o700, Folder::Any)?;
     files::make_dir(&root(), 0o755, Folder::Any)?;

@@ -11,7 +11,7 @@ use crate::{Condition, Version};
 /// How many hex characters of a manifest's digest a machine reports. All its bundles must fit into one report.
 const DIGEST_CHARS: usize = 20;
 
-/// What the cluster must know of a bundle on a machine, besides its version.
+/// A machine's report on one bundle, apart from its version.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
     /// The [`Report::short_digest`] of the manifest of the last healthy version. Agents before 0.5 report none.

@@ -144,7 +144,7 @@ pub enum Answer {
     Staged {
         /// Its directory and its configuration.
         copy: Box<Unpacked>,
-        /// What its manifest says.
+        /// The services, checks and trial in its manifest.
         profile: Profile,
         /// Whether its settings file had to be written.
         is_rewritten: bool,
@@ -202,7 +202,7 @@ impl Profile {
     }
 }
 
-/// What to observe.
+/// The services and checks to observe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Look {
     /// The names of the services.
@@ -304,7 +304,7 @@ impl Health {
     }
 }
 
-/// What the cluster learns about a bundle.
+/// A bundle's status, as it is reported to the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Status {
     /// The current version, for the fact `bundle.NAME`.
@@ -343,7 +343,7 @@ pub enum JobError {
     Unhealthy {
         /// The job's error code.
         code: String,
-        /// What has failed, and what runs now.
+        /// Describes the failure, and the version that runs now.
         message: String,
     },
 }

@@ -23,7 +23,7 @@ pub enum DataCopy {
     Restoring,
 }
 
-/// What the root runner finds of one bundle.
+/// The state of one bundle in the root runner's files and units.
 #[derive(Debug, Clone, Default)]
 pub struct Found {
     /// The runner's own stored state.

@@ -120,7 +120,9 @@ pub(crate) async fn fetch(
             archive: None,
         });
     }
-    let (keys, own, bundle) = (bundles.keys(), dir.clone(), name.clone());
+    let keys = bundles.keys();
+    let own = dir.clone();
+    let bundle = name.clone();
     let trust = blocking(move || {
         keys.read()
             .and_then(|trust| prepare(&bundle, &own).map(|()| trust))

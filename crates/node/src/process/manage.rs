@@ -174,7 +174,8 @@ fn is_socket_enabled(unit: &Unit) -> bool {
 }
 
 fn settings_for(data: &DataDir, unit: &Unit) -> Result<Settings> {
-    let (options, mut owners) = (unit.options(), config_for_root(data, data.config()?));
+    let options = unit.options();
+    let mut owners = config_for_root(data, data.config()?);
     owners
         .capabilities
         .retain(|it| it.exists() && !options.capabilities.contains(it));

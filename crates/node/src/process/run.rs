@@ -107,7 +107,8 @@ async fn serve(
     crate::bundles::driver::start(&reloader.executor.machine);
     agent.jobs.resume();
     resume_upgrade(&data, &config, &mut agent.jobs);
-    let (status, reloads) = (agent.status.subscribe(), Reloads::of(&reloader));
+    let status = agent.status.subscribe();
+    let reloads = Reloads::of(&reloader);
     tokio::spawn(reloads.clone().follow(hangups));
     tokio::spawn(reloads.clone().await_directories());
     let _proxy = match &config.proxy {

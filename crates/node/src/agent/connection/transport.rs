@@ -259,7 +259,8 @@ pub(crate) fn before_sessions(
 ) -> Result<(Transport, Ways)> {
     use_proxy(Some(data), &setup.owners, setup.choice)?;
     way::settings(|settings| settings.websocket_only = Some(setup.choice == Choice::WebSocket));
-    let (mut transport, ways) = (Transport::new(setup.choice), Ways::read(data));
+    let mut transport = Transport::new(setup.choice);
+    let ways = Ways::read(data);
     ways.resume(replicas);
     transport.set_detour(
         ways.last.as_ref().is_some_and(|last| !last.is_best),

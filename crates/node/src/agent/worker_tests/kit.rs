@@ -111,7 +111,8 @@ impl Machine {
     pub(super) fn start(&self, replicas: &[KnownReplica]) -> Node {
         let data = DataDir::create(&self.dir.path().join("home")).unwrap();
         let (started, playing) = mpsc::unbounded_channel();
-        let (stage, uplink) = (Box::new(Stage(started)), crate::roles::egress::uplink(&data));
+        let stage = Box::new(Stage(started));
+        let uplink = crate::roles::egress::uplink(&data);
         let manager = palyra_worker::open(data.dir(), self.config(), DEVICE, stage, uplink).unwrap();
         let (mut agent, stop, _) = crate::agent::testing::agent(data, replicas, vec![]);
         agent.manager = Some(manager);

@@ -15,7 +15,7 @@ use crate::domains::work::rollouts::selection::trusted_name;
 /// Each retry waits this many times longer than the one before it.
 const BACKOFF: u64 = 4;
 
-/// What a selected node needs to have a revision.
+/// The step or obstacle between a selected node and a revision.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Need {
     /// It has the revision.
@@ -86,7 +86,7 @@ impl Plan {
         None
     }
 
-    /// What a node needs from a rollout whose turn it has had. It needs nothing once the rollout is not for it.
+    /// Returns a node's need after its turn in a rollout. It has none if the rollout does not apply to it.
     pub(crate) fn need_after_turn(&self, scene: &Scene<'_>, rollout: &Rollout, target: &Target) -> Need {
         let view = scene.view;
         let id = target.device_id;
@@ -104,7 +104,7 @@ impl Plan {
         need
     }
 
-    /// What a selected node needs.
+    /// Returns the need of a selected node.
     pub(super) fn need(
         &self,
         scene: &Scene<'_>,
@@ -170,7 +170,7 @@ fn next_try(scene: &Scene<'_>, target: &Target, aim: u64) -> Need {
     }
 }
 
-/// What the node needs before a turn could start a job on it.
+/// Returns the obstacle to starting a job on the node, if there is one.
 fn obstacle(scene: &Scene<'_>, Release { wanted, rollout }: &Release, id: Id) -> Option<Need> {
     let node = nodes::node(scene.view, id)?;
     let (_, decision) = rights::decide(
