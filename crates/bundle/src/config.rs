@@ -147,8 +147,8 @@ impl Config {
 
     /// The value of a setting as text: the given one, or else its default.
     #[must_use]
-    pub fn setting(&self, manifest: &Manifest, name: &str) -> Option<String> {
-        let rule = manifest.settings.0.get(name)?;
+    pub fn setting(&self, rules: &Rules, name: &str) -> Option<String> {
+        let rule = rules.0.get(name)?;
         let given = self.settings.get(name).map(|text| Value::from(text.as_str()));
         match rule.accept(given.as_ref().or(rule.default.as_ref())?).ok()? {
             Value::String(text) => Some(text),

@@ -72,7 +72,7 @@ impl Port {
     #[must_use]
     pub fn number(&self, manifest: &Manifest, config: &Config) -> Option<u16> {
         let number = match (self, self.setting()) {
-            (_, Some(name)) => config.setting(manifest, name)?.parse().ok()?,
+            (_, Some(name)) => config.setting(&manifest.settings, name)?.parse().ok()?,
             (Port::Text(text), None) => text.parse().ok()?,
             (Port::Number(number), None) => *number,
         };
@@ -116,7 +116,9 @@ impl Service {
     ) -> Result<(), String> {
         let filled = template.render(text, &|variable| match variable {
             Variable::Setting(name) if !manifest.settings.0.contains_key(name) => None,
-            Variable::Setting(name) => Config::default().setting(manifest, name).or(Some("1".to_owned())),
+            Variable::Setting(name) => Config::default()
+                .setting(&manifest.settings, name)
+                .or(Some("1".to_owned())),
             Variable::Secret(name) if self.secrets.iter().all(|secret| secret != name) => None,
             _ => Some("word".to_owned()),
         });

@@ -8,7 +8,6 @@ use std::num::NonZeroU16;
 
 use palyra_bundle::{Config, Rules, is_value_name};
 use palyra_pki::Address;
-use serde_json::Value;
 
 use crate::parse_address;
 
@@ -106,8 +105,8 @@ impl Probe {
 
     /// Takes the port from its setting. If the value is not a port, [`Probe::address`] reports that.
     pub(crate) fn resolve(&mut self, rules: &Rules, config: &Config) {
-        let port = self.port_setting().and_then(|name| port_of(name, rules, config));
-        if let Some(port) = port {
+        let value = self.port_setting().and_then(|name| config.setting(rules, name));
+        if let Some(port) = value.and_then(|text| text.parse::<NonZeroU16>().ok()) {
             self.address = self.address.at(port.get());
             self.port_setting = None;
         }
@@ -128,17 +127,6 @@ impl fmt::Display for Probe {
         let scheme = if request.uses_tls { "https" } else { "http" };
         let path = request.target.split('?').next().unwrap_or_default();
         write!(f, "{scheme}://{address}{path}")
-    }
-}
-
-fn port_of(name: &str, rules: &Rules, config: &Config) -> Option<NonZeroU16> {
-    let value = match config.settings.get(name) {
-        Some(text) => rules.accept(name, &text.as_str().into()).ok()?,
-        None => rules.0.get(name)?.default.clone()?,
-    };
-    match value {
-        Value::String(text) => text.parse().ok(),
-        other => other.to_string().parse().ok(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Converts a program's output into the results and messages that the control plane accepts.
 
+use palyra_types::json::depth;
 use palyra_types::limits::JSON_DEPTH;
 
 /// Makes text safe for a message: one line of at most `max` bytes, without control characters.
@@ -60,25 +61,6 @@ pub fn is_json(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_ok_and(|text| {
         depth(bytes) <= JSON_DEPTH && serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()
     })
-}
-
-/// Returns the deepest nesting of brackets outside strings. Safe for any input, but meaningful only for JSON.
-fn depth(bytes: &[u8]) -> usize {
-    let (mut now, mut deepest, mut in_string, mut escaped) = (0usize, 0usize, false, false);
-    for byte in bytes {
-        match (in_string, byte) {
-            (true, _) if escaped => escaped = false,
-            (true, b'\\') => escaped = true,
-            (_, b'"') => in_string = !in_string,
-            (false, b'[' | b'{') => {
-                now += 1;
-                deepest = deepest.max(now);
-            }
-            (false, b']' | b'}') => now = now.saturating_sub(1),
-            _ => {}
-        }
-    }
-    deepest
 }
 
 #[cfg(test)]

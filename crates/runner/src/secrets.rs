@@ -118,7 +118,7 @@ pub(super) fn fill(
     let text = palyra_host::text::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let label = label(&copy.name, &service.name);
     template.render(&text, &|variable| match variable {
-        Variable::Setting(name) => copy.config.setting(manifest, name),
+        Variable::Setting(name) => copy.config.setting(&manifest.settings, name),
         Variable::Secret(name) if service.secrets.iter().all(|own| own != name) => None,
         Variable::Secret(name) => {
             fs::read_to_string(directory(&copy.name).join(copy.config.secrets.get(name)?)).ok()

@@ -31,5 +31,6 @@ pub use machine::reply::{Accepted, Reply};
 pub use machine::*;
 use palyra_types as ids;
 pub use palyra_types::{
-    Checksum, Condition, Digest, Feature, Fingerprint, Id, allowlist, duration, facts, labels, limits, names,
+    Checksum, Condition, Digest, Feature, Fingerprint, Id, allowlist, duration, facts, json, labels, limits,
+    names,
 };

@@ -13,6 +13,7 @@ pub mod files;
 mod ids;
 mod isolation;
 pub mod journal;
+pub mod json;
 pub mod labels;
 pub mod limits;
 mod named;

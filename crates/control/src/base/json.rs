@@ -2,6 +2,7 @@
 //!
 //! The checks do not recurse, so no input can overflow the stack.
 
+use palyra_state::json::depth;
 use palyra_state::limits::JSON_DEPTH;
 use serde::de::IgnoredAny;
 
@@ -18,25 +19,6 @@ pub(crate) fn check(field: &'static str, bytes: &[u8]) -> Result<(), Error> {
     }
     serde_json::from_str::<IgnoredAny>(text).map_err(|error| bad(format!("not JSON: {error}")))?;
     Ok(())
-}
-
-/// Returns the deepest nesting of brackets outside strings. Safe to call on input that is not JSON.
-fn depth(bytes: &[u8]) -> usize {
-    let (mut now, mut deepest, mut in_string, mut escaped) = (0usize, 0usize, false, false);
-    for byte in bytes {
-        match (in_string, byte) {
-            (true, _) if escaped => escaped = false,
-            (true, b'\\') => escaped = true,
-            (_, b'"') => in_string = !in_string,
-            (false, b'[' | b'{') => {
-                now += 1;
-                deepest = deepest.max(now);
-            }
-            (false, b']' | b'}') => now = now.saturating_sub(1),
-            _ => {}
-        }
-    }
-    deepest
 }
 
 #[cfg(test)]
