@@ -365,13 +365,14 @@ fn outage_below_level_7_writes_nothing_and_is_indexed_when_the_level_rises() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_new_receiver_gets_failing_deployments_by_default() {
+async fn receiver_gets_failing_deployments_only_on_request() {
     let cluster = shops(&[]).await;
-    let mut defaults = set_receiver(&cluster, Vec::new()).await;
-    let at = defaults.iter().position(|event| event == "deployment.failing");
-    defaults.remove(at.unwrap());
-    set_receiver(&cluster, defaults.clone()).await;
-    assert_eq!(set_receiver(&cluster, Vec::new()).await, defaults);
+    let mut events = set_receiver(&cluster, Vec::new()).await;
+    assert!(events.iter().any(|event| event == "deployment.stuck"));
+    assert!(events.iter().all(|event| event != "deployment.failing"));
+    events.push("deployment.failing".to_owned());
+    events.sort();
+    assert_eq!(set_receiver(&cluster, events.clone()).await, events);
 }
 
 /// Applies a receiver with these events, and returns the stored ones.

@@ -27,10 +27,11 @@ pub(super) const HELP: &str = "Example:
 
 Events:
   By default: node.offline, node.degraded, node.unhealthy, schedule.failing, rollout.paused, deployment.stuck,
-  deployment.failing, approval.waiting, worker.quarantined, backup.failing, certificate.expiring, replica.lost,
-  receiver.failing and cluster.alive.
+  approval.waiting, worker.quarantined, backup.failing, certificate.expiring, replica.lost, receiver.failing and
+  cluster.alive.
   The end of a reported problem, such as node.online, is sent too.
-  On request: cluster.degraded, job.failed and rollout.finished. A pattern such as 'node.*' or '*' selects several.";
+  On request: deployment.failing, cluster.degraded, job.failed and rollout.finished.
+  A pattern such as 'node.*' or '*' selects several.";
 
 /// The options of `palyra notify create`.
 #[derive(Debug, Args)]

@@ -34,17 +34,11 @@ const DEFAULT_EVENTS: [&str; 10] = [
     events::SCHEDULE_FAILING,
     events::WORKER_QUARANTINED,
 ];
-/// The events that later releases have added to [`DEFAULT_EVENTS`], the oldest first.
-const LATER_DEFAULTS: [(Feature, &[&str]); 2] = [
-    (
-        Feature::NodeProblems,
-        &[
-            events::DEPLOYMENT_STUCK,
-            events::NODE_DEGRADED,
-            events::NODE_UNHEALTHY,
-        ],
-    ),
-    (Feature::BundleHealth, &[events::DEPLOYMENT_FAILING]),
+/// The events that release 0.4 has added to [`DEFAULT_EVENTS`].
+const NODE_PROBLEM_EVENTS: [&str; 3] = [
+    events::DEPLOYMENT_STUCK,
+    events::NODE_DEGRADED,
+    events::NODE_UNHEALTHY,
 ];
 /// The default time for which a node is offline before it is reported: longer than a reboot or a lost replica takes.
 const OFFLINE_AFTER: u64 = 5 * limits::MINUTE;
@@ -272,17 +266,12 @@ fn subscribe(
     Ok(())
 }
 
-/// A receiver with the defaults of an earlier release keeps them, so that its unchanged file shows no difference.
+/// A receiver with the defaults of release 0.3 keeps them, so that its unchanged file shows no difference.
 fn default_events(view: &dyn Read, stored: Option<&Receiver>) -> Vec<&'static str> {
     let mut defaults = DEFAULT_EVENTS.to_vec();
-    for (feature, added) in LATER_DEFAULTS {
-        if !palyra_state::cluster::has(view, feature)
-            || stored.is_some_and(|receiver| has_events(receiver, &defaults))
-        {
-            break;
-        }
-        defaults.extend(added);
-        defaults.sort_unstable();
+    let has_old_defaults = stored.is_some_and(|receiver| has_events(receiver, &defaults));
+    if palyra_state::cluster::has(view, Feature::NodeProblems) && !has_old_defaults {
+        defaults.extend(NODE_PROBLEM_EVENTS);
     }
     defaults
 }
