@@ -5,8 +5,8 @@ use toml::{Table, Value};
 
 use super::{Action, Capability, Entry, MAX_CAPABILITIES, Program};
 
-/// The name of the capability that reads the log of a unit.
-pub const LOGS_READ: &str = "logs.read";
+pub use palyra_types::names::{LOGS_READ, RESTRICTED_LOG};
+
 const SCRIPT: &str = include_str!("standard.sh");
 
 fn definitions() -> Table {

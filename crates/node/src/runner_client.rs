@@ -98,6 +98,7 @@ pub(crate) async fn run(
         job: task.id.clone(),
         device: device_id,
         remaining_ms: u32::try_from((task.deadline - Instant::now()).as_millis()).ok(),
+        takes_service_output: task.takes_service_output,
         ..run_of(capability)
     });
     let stream = match send(&request).await {

@@ -236,6 +236,9 @@ pub struct Run {
     pub device: String,
     /// The time until the job's deadline.
     pub remaining_ms: Option<u32>,
+    /// Whether the cluster hides the output of a bundle's services from viewers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub takes_service_output: bool,
 }
 
 /// The file of a job in [`JOBS`]. `None` if the id is not one.

@@ -1,15 +1,17 @@
 //! Lets the output of a bundle's services leave the machine.
 //!
 //! Invariants: that happens only for a unit that the owner lists for `logs.read`, or whose signed manifest has
-//! `share_logs`; the values of the bundle's secrets are masked before anything is cut.
+//! `share_logs`; the values of the bundle's secrets are masked before anything is cut; the log of a unit that only
+//! its bundle has opened starts with [`RESTRICTED_LOG`], so that the cluster hides it from viewers.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use palyra_bundle::{explain, output};
+use palyra_capability::standard::RESTRICTED_LOG;
 use palyra_capability::sys::protected::check_owner;
-use palyra_capability::{MAX_OUTPUT, load_usable, standard};
+use palyra_capability::{MAX_OUTPUT, StoredResult, load_usable, standard};
 use palyra_host::systemd::call;
 use serde_json::Value;
 
@@ -99,38 +101,79 @@ fn message(field: &Value) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The earliest time that `logs.read` may return, as journalctl takes it. Empty if the owner has opened the whole log.
-pub(super) fn readable_since(settings: &Settings, unit: Option<&str>) -> String {
-    let Some(bundle) = unit.filter(|unit| !is_listed(settings, unit)).and_then(bundle_of) else {
-        return String::new();
-    };
-    match secrets::masked_since(bundle).duration_since(UNIX_EPOCH) {
-        Ok(time) if !time.is_zero() => format!("@{}.{:06}", time.as_secs(), time.subsec_micros()),
-        _ => String::new(),
+/// A job of `logs.read` for the unit of a bundle's service.
+pub(super) struct LogRead {
+    bundle: String,
+    /// Whether only the bundle has opened the unit.
+    is_restricted: bool,
+    /// The earliest time that the job may return, as journalctl takes it. Empty for the whole log.
+    pub(super) since: String,
+}
+
+impl LogRead {
+    /// Returns `None` if `unit` is not a bundle's. `listed` has the units that the capability's own entry names.
+    pub(super) fn of(unit: &str, listed: &[String]) -> Option<LogRead> {
+        let mut read = LogRead {
+            bundle: bundle_of(unit)?.to_owned(),
+            is_restricted: listed.iter().all(|name| name != unit),
+            since: String::new(),
+        };
+        read.since = read.readable_since();
+        Some(read)
+    }
+
+    /// Refuses a restricted log while some replica would show it to viewers.
+    pub(super) fn admit(&self, takes_service_output: bool) -> Result<(), String> {
+        if self.is_restricted && !takes_service_output {
+            return Err(format!(
+                "the logs that {} shares need a cluster at feature level 7; see: palyra cluster status",
+                self.bundle
+            ));
+        }
+        Ok(())
+    }
+
+    fn readable_since(&self) -> String {
+        match secrets::masked_since(&self.bundle).duration_since(UNIX_EPOCH) {
+            Ok(time) if self.is_restricted && !time.is_zero() => {
+                format!("@{}.{:06}", time.as_secs(), time.subsec_micros())
+            }
+            _ => String::new(),
+        }
+    }
+
+    /// Masks and marks the job's result, which is a JSON string.
+    pub(super) fn finish(&self, payload: &mut String) -> Result<(), String> {
+        let Ok(text) = serde_json::from_str::<String>(payload) else {
+            payload.clear();
+            return Ok(());
+        };
+        let masked = secrets::mask(&self.bundle)?.apply(&text);
+        if self.readable_since() != self.since {
+            return Err(format!(
+                "a secret of {} has changed while the log was read; try again",
+                self.bundle
+            ));
+        }
+        let heading = if self.is_restricted {
+            format!("{RESTRICTED_LOG}\n")
+        } else {
+            String::new()
+        };
+        // The mask of a short secret is longer than its value.
+        let size = Value::from(format!("{heading}{masked}")).to_string().len();
+        let start = masked.ceil_char_boundary(size.saturating_sub(MAX_OUTPUT));
+        *payload = Value::from(heading + &masked[start..]).to_string();
+        Ok(())
     }
 }
 
-/// Masks the result of `logs.read`, which is a JSON string, if `unit` is a bundle's.
-pub(super) fn mask_result(
-    settings: &Settings,
-    unit: &str,
-    since: &str,
-    payload: &mut String,
-) -> Result<(), String> {
-    let (Some(bundle), Ok(text)) = (bundle_of(unit), serde_json::from_str::<String>(payload)) else {
-        return Ok(());
-    };
-    let masked = secrets::mask(bundle)?.apply(&text);
-    if readable_since(settings, Some(unit)) != since {
-        return Err(format!(
-            "a secret of {bundle} has changed while the log was read; try again"
-        ));
+/// Masks the result of a bundle's check. Its first line becomes a cause, which viewers and receivers get.
+pub(super) fn mask_check(bundle: &str, result: &mut StoredResult) -> Result<(), String> {
+    let mask = secrets::mask(bundle)?;
+    if let Ok((code, text)) = serde_json::from_str::<(i32, String)>(&result.payload) {
+        result.payload = serde_json::json!([code, mask.apply(&text)]).to_string();
     }
-    // The mask of a short secret is longer than its value.
-    let excess = Value::from(masked.as_str())
-        .to_string()
-        .len()
-        .saturating_sub(MAX_OUTPUT);
-    *payload = Value::from(&masked[masked.ceil_char_boundary(excess)..]).to_string();
+    result.error_message = mask.apply(&result.error_message);
     Ok(())
 }

@@ -18,16 +18,17 @@ use palyra_capability::log::Lines;
 use palyra_capability::sys::Signals;
 use palyra_capability::sys::protected::{account, check_owner};
 use palyra_capability::{
-    self as capability, Action, Capability, MAX_OUTPUT, Outcome, Stop, deadline_in, exec, give_settings,
-    standard,
+    self as capability, Action, Capability, MAX_OUTPUT, Outcome, Stop, StoredResult, deadline_in, exec,
+    give_settings, standard,
 };
 use palyra_host::error::{Error, Result};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::logs::{self, LogRead};
 use super::steps::{self, Refusal};
 use super::{
-    DEFINITIONS, JOBS, NOT_STARTED, Request, Run, SOCKET, Settings, copies, copy_of, import, job_file, logs,
+    DEFINITIONS, JOBS, NOT_STARTED, Request, Run, SOCKET, Settings, copies, copy_of, import, job_file,
     services, units_with_shared_logs,
 };
 
@@ -164,8 +165,16 @@ fn claim(path: &Path) -> io::Result<File> {
     file.set_len(0).map(|()| file)
 }
 
-/// Finds a definition. The second value keeps its bundle's files and settings from being deleted.
-fn find(settings: &Settings, request: &Run) -> std::result::Result<(Capability, Vec<File>), String> {
+/// The definition of a job's capability.
+struct Definition {
+    capability: Capability,
+    /// The units that the entry of `logs.read` names, without those that bundles have opened.
+    listed_units: Vec<String>,
+    /// Keeps the bundle's files and settings from being deleted.
+    _pin: Vec<File>,
+}
+
+fn find(settings: &Settings, request: &Run) -> std::result::Result<Definition, String> {
     let (mut files, mut pin, mut ignored) = (settings.files(), Vec::new(), String::new());
     let mut source = None;
     if let Some(bundle) = &request.bundle {
@@ -182,6 +191,8 @@ fn find(settings: &Settings, request: &Run) -> std::result::Result<(Capability, 
     });
     let name = &request.capability;
     let (mut all, faults) = capability::load_usable(&files);
+    let entry = all.iter().find(|capability| capability.name == *name);
+    let listed_units = entry.map_or(&[][..], standard::log_units).to_vec();
     if name == standard::LOGS_READ {
         standard::open_logs(&mut all, &units_with_shared_logs());
     }
@@ -191,7 +202,11 @@ fn find(settings: &Settings, request: &Run) -> std::result::Result<(Capability, 
     ) {
         (Some(mut found), _) => {
             source.inspect(|(manifest, copy)| give_settings(&mut found, manifest, copy));
-            Ok((found, pin))
+            Ok(Definition {
+                capability: found,
+                listed_units,
+                _pin: pin,
+            })
         }
         (None, Some(fault)) => Err(fault.error.message),
         (None, None) => Err(format!(
@@ -205,7 +220,8 @@ async fn execute(
     request: &Run,
     stream: &UnixStream,
 ) -> std::result::Result<Outcome, String> {
-    let (capability, _pin) = find(settings, request)?;
+    let definition = find(settings, request)?;
+    let capability = &definition.capability;
     let (Action::Program(program), Some(user)) = (&capability.action, &capability.user) else {
         return Err(format!(
             "{} has no `user`, so the root runner does not run it",
@@ -221,7 +237,10 @@ async fn execute(
     );
     let switch = Vec::from_iter(switch.split(' ').filter(|_| !account.uid.is_root()));
     let version = std::env::var(VERSION).unwrap_or(env!("CARGO_PKG_VERSION").to_owned());
-    let logs_since = logs::readable_since(settings, standard::log_unit(&program));
+    let log_read = standard::log_unit(&program).and_then(|unit| LogRead::of(unit, &definition.listed_units));
+    if let Some(read) = &log_read {
+        read.admit(request.takes_service_output)?;
+    }
     let environment = [
         ("PATH", PATH),
         ("HOME", account.dir.to_str().unwrap_or("/")),
@@ -237,11 +256,42 @@ async fn execute(
             job_file(&request.device).map_or("", |_| &request.device),
         ),
         (VERSION, &version),
-        ("PALYRA_LOGS_SINCE", &logs_since),
+        (
+            "PALYRA_LOGS_SINCE",
+            log_read.as_ref().map_or("", |read| &read.since),
+        ),
     ];
+    let run = exec::Run {
+        prefix: &switch,
+        input: &input,
+        deadline: deadline_in(request.remaining_ms.map_or(u64::MAX, u64::from)),
+        extra_env: &environment,
+        on_reboot: capability.reboots.then_some(&|| ()),
+        ..exec::Run::of(capability, &program, Path::new("/"))
+    };
+    let Some(mut result) = run_with_live_log(run, &request.job, stream).await? else {
+        return Ok(Outcome::Detached);
+    };
+    if let Some(read) = &log_read {
+        read.finish(&mut result.payload)?;
+    }
+    if let Some((bundle, _)) = &request.bundle
+        && capability.every.is_some()
+    {
+        logs::mask_check(bundle, &mut result)?;
+    }
+    Ok(Outcome::Stored(Box::new(result)))
+}
+
+/// Runs a program, and passes its log on to the agent. Returns `None` if the job goes on as a reboot.
+async fn run_with_live_log(
+    mut run: exec::Run<'_>,
+    job: &str,
+    stream: &UnixStream,
+) -> std::result::Result<Option<StoredResult>, String> {
     let signals = Signals::new(false).map_err(|error| error.to_string())?;
     let (stop, mut stopped) = watch::channel(None);
-    tokio::spawn(watch_for_stop(request.job.clone(), signals, stop));
+    tokio::spawn(watch_for_stop(job.to_owned(), signals, stop));
     // The log is dropped while the agent does not read, so that the program never waits for it.
     let live = stream
         .set_nonblocking(true)
@@ -249,28 +299,16 @@ async fn execute(
         .map_err(|error| error.to_string())?;
     let output = Arc::new(Mutex::new(Lines::default()));
     let kept = Arc::clone(&output);
-    let run = exec::Run {
-        prefix: &switch,
-        input: &input,
-        deadline: deadline_in(request.remaining_ms.map_or(u64::MAX, u64::from)),
-        extra_env: &environment,
-        on_reboot: capability.reboots.then_some(&|| ()),
-        log: Arc::new(move |piece| {
-            kept.lock().unwrap_or_else(PoisonError::into_inner).write(piece);
-            let _ = (&live).write_all(&Vec::from_iter(piece.iter().copied().filter(|byte| *byte != 0)));
-        }),
-        ..exec::Run::of(&capability, &program, Path::new("/"))
-    };
-    let result = exec::run(run, &mut stopped, drop).await.into_result(&request.job);
+    run.log = Arc::new(move |piece| {
+        kept.lock().unwrap_or_else(PoisonError::into_inner).write(piece);
+        let _ = (&live).write_all(&Vec::from_iter(piece.iter().copied().filter(|byte| *byte != 0)));
+    });
+    let mut result = exec::run(run, &mut stopped, drop).await.into_result(job);
     let _ = stream.set_nonblocking(false);
-    let Some(mut result) = result else {
-        return Ok(Outcome::Detached);
-    };
-    result.log_tail = output.lock().unwrap_or_else(PoisonError::into_inner).tail();
-    if let Some(unit) = standard::log_unit(&program) {
-        logs::mask_result(settings, unit, &logs_since, &mut result.payload)?;
+    if let Some(result) = &mut result {
+        result.log_tail = output.lock().unwrap_or_else(PoisonError::into_inner).tail();
     }
-    Ok(Outcome::Stored(Box::new(result)))
+    Ok(result)
 }
 
 /// Stops the job when it is cancelled, or when systemd stops its unit.

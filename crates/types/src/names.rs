@@ -26,10 +26,15 @@ pub const SERVICE_CHANGES: [&str; 3] = ["service.start", "service.restart", SERV
 pub const PACKAGES_UPGRADE: &str = "packages.upgrade";
 /// The standard capability that reboots the machine.
 pub const MACHINE_REBOOT: &str = "machine.reboot";
+/// The standard capability that reads the log of a systemd unit.
+pub const LOGS_READ: &str = "logs.read";
+/// The first line of a result of [`LOGS_READ`] for a unit that a bundle has opened, and that the machine's owner does
+/// not list. Replicas recognise stored results by it, so it must never change.
+pub const RESTRICTED_LOG: &str = "-- this log is for operators and admins only --";
 /// The capabilities whose jobs cannot undo each other, whatever their inputs are.
 pub const UNORDERED: [&str; 5] = [
     FILE_GET,
-    "logs.read",
+    LOGS_READ,
     "service.status",
     "packages.version",
     PACKAGES_UPGRADE,
