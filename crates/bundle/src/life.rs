@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `change` | the phases of a job: stage, import, commit, trial, undo, verification, result |
 //! | `chores` | the steps that bring the disk and the root runner in line with the [`State`], and their retries |
+//! | `rollback` | the retries of a rollback that has failed before its commit |
 //! | `proof` | whether a version passes its trial, and whether the way back works |
 //! | `watch` | the condition that the machine reports between changes |
 //! | [`switch`] | the root runner's half, which cannot trust the agent's: the order of stops, data copies and starts |
@@ -15,11 +16,13 @@
 //! name the new version as accepted. A bundle is reported as working only after an observation, and before the result
 //! of the job that changed it.
 
+mod backoff;
 mod change;
 mod chores;
 mod finding;
 mod messages;
 mod proof;
+mod rollback;
 pub mod switch;
 mod watch;
 
@@ -56,6 +59,7 @@ pub struct Life {
     difference: Option<String>,
     phase: Phase,
     chores: Chores,
+    rollback: rollback::Retries,
     watch: Watch,
     job: Option<Job>,
     /// The jobs that have not begun.
@@ -68,6 +72,8 @@ pub struct Life {
     is_awaiting_answer: bool,
     /// Until when the applications may postpone their stop.
     postpone_until: Millis,
+    /// How long they may postpone it for a retried rollback.
+    postpone_ms: Millis,
     inspect_at: Millis,
     observe_at: Millis,
     reported: Option<Status>,
@@ -119,6 +125,7 @@ impl Life {
     fn apply(&mut self, event: Event) {
         match event {
             Event::AgentStarted { postpone_ms } => {
+                self.postpone_ms = postpone_ms;
                 self.postpone_until = self.now + postpone_ms;
                 // The last agent may have stopped after the root runner had taken a version, and before the commit.
                 self.chores.add([Chore::Switch, Chore::Offer]);
@@ -128,9 +135,11 @@ impl Life {
                 order,
                 postpone_ms,
             } => {
+                self.postpone_ms = postpone_ms;
                 self.queue.push_back(Job::new(job, order, self.now + postpone_ms));
             }
             Event::Cancelled { job, postpone_ms } => self.cancel(&job, postpone_ms),
+            Event::DeadlineNear(job) => self.skip_verification(&job),
             Event::SecretsWithdrawn(sources) => self.to_withdraw.extend(sources),
             Event::Reloaded => self.inspect_at = self.now,
             Event::Woke => {}
@@ -165,6 +174,8 @@ impl Life {
             self.withdraw_secrets();
         } else if let Some(job) = self.queue.pop_front() {
             self.begin_job(job);
+        } else if self.rollback_at().is_some_and(|at| self.now >= at) {
+            self.retry_rollback();
         } else if self.now >= self.inspect_at {
             self.inspect_at = self.now + INSPECT_EVERY;
             self.chores.add([Chore::Load, Chore::Inspect]);
@@ -200,7 +211,9 @@ impl Life {
     }
 
     fn sleep_until(&self, time: Millis) -> Effect {
-        Effect::SleepUntil(self.chores.retry_at().map_or(time, |retry_at| retry_at.min(time)))
+        let rollback_at = self.rollback_at().filter(|_| matches!(self.phase, Phase::Idle));
+        let retries = [self.chores.retry_at(), rollback_at];
+        Effect::SleepUntil(retries.into_iter().flatten().fold(time, Millis::min))
     }
 
     /// Whether the current version works. `None` if there is none, or if this agent has not looked yet.

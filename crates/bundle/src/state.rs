@@ -82,6 +82,9 @@ pub struct State {
     /// The sources of the secrets that the root runner must still delete.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) withdrawn: BTreeSet<String>,
+    /// Whether a rollback to the kept version has failed before its commit, and no other change has followed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_rollback_due: bool,
 }
 
 impl State {
@@ -308,6 +311,7 @@ impl State {
         self.kept = None;
         self.trial = None;
         self.earlier_config = None;
+        self.is_rollback_due = false;
     }
 
     /// Removes the secrets with these sources from the configurations.

@@ -76,6 +76,7 @@ struct Machine {
     new_program: Program,
     /// Selects the actions that fail.
     fails: fn(&Action) -> bool,
+    error_code: &'static str,
     reports: Vec<Status>,
     conclusion: Option<Conclusion>,
 }
@@ -92,17 +93,35 @@ impl Machine {
             activated_at: 0,
             new_program,
             fails: |_| false,
+            error_code: code::IO,
             reports: Vec::new(),
             conclusion: None,
         };
         machine.stored.accept(copy_of("1"));
-        machine.send(Event::Ordered {
-            job: "job-1".to_owned(),
-            order: Order::InstallFetched { is_deployed: true },
-            postpone_ms: 0,
-        });
+        machine.order("job-1", Order::InstallFetched { is_deployed: true });
         assert_eq!(machine.active, copy_of("2"));
         machine
+    }
+
+    /// Returns the machine after version 2 has passed its trial.
+    fn upgraded() -> Machine {
+        let mut machine = Machine::trying(steady);
+        machine.wait(MINUTE);
+        assert_eq!(machine.conclusion.take().unwrap().error, None);
+        machine
+    }
+
+    fn order(&mut self, job: &str, order: Order) {
+        self.send(Event::Ordered {
+            job: job.to_owned(),
+            order,
+            postpone_ms: 0,
+        });
+    }
+
+    fn restart_agent(&mut self) {
+        self.life = Life::new("shop");
+        self.send(Event::AgentStarted { postpone_ms: 0 });
     }
 
     /// Applies an event, and performs the effects until the life sleeps.
@@ -126,7 +145,7 @@ impl Machine {
 
     fn perform(&mut self, action: Action) -> Result<Answer> {
         if (self.fails)(&action) {
-            return Err(Error::new(code::IO, "the disk has failed"));
+            return Err(Error::new(self.error_code, "the disk has failed"));
         }
         Ok(match action {
             Action::Load => Answer::Loaded(Box::new(self.stored.clone()), BTreeSet::new()),
@@ -134,11 +153,14 @@ impl Machine {
                 self.stored = *state;
                 Answer::Done
             }
-            Action::Stage { .. } => Answer::Staged {
-                copy: Box::new(copy_of("2")),
-                profile: profile_of(&copy_of("2")),
-                is_rewritten: false,
-            },
+            Action::Stage { kept, .. } => {
+                let copy = copy_of(if kept.is_some() { "1" } else { "2" });
+                Answer::Staged {
+                    profile: profile_of(&copy),
+                    copy: Box::new(copy),
+                    is_rewritten: false,
+                }
+            }
             Action::Activate(activation) if activation.copy.as_ref() != Some(&self.active) => {
                 self.active = activation.copy.unwrap();
                 self.activated_at = self.now;
@@ -254,6 +276,108 @@ fn undo_waits_while_disk_names_new_version_as_accepted() {
     machine.wait(30_000);
     assert_eq!(machine.active, copy_of("1"));
     assert_eq!(machine.stored.current(), Some(&copy_of("1")));
+}
+
+#[test]
+fn rollback_that_fails_before_its_commit_is_shown_and_retried() {
+    let failing_steps: [fn(&Action) -> bool; 3] = [
+        |action| matches!(action, Action::Stage { .. }),
+        |action| matches!(action, Action::Import { .. }),
+        |action| matches!(action, Action::Save(_)),
+    ];
+    for fails in failing_steps {
+        let mut machine = Machine::upgraded();
+        machine.fails = fails;
+        machine.order("job-2", Order::Rollback);
+        let Some(JobError::Step(error)) = machine.conclusion.take().unwrap().error else {
+            panic!("the job has not failed");
+        };
+        assert!(error.message.ends_with("keeps trying to go back to version 1"));
+        let reports = machine.reports.len();
+        machine.wait(10 * MINUTE);
+        assert_eq!(machine.reports.len(), reports, "a retry reports nothing new");
+        assert!(machine.status().pending.is_some());
+        assert_eq!(machine.active, copy_of("2"));
+
+        machine.fails = |_| false;
+        machine.wait(2 * MINUTE);
+        assert_eq!(machine.active, copy_of("1"));
+        assert_eq!(machine.stored.current(), Some(&copy_of("1")));
+        assert_eq!(machine.status().pending, None);
+        assert_eq!(machine.status().report.condition, Some(Condition::Working));
+        assert_eq!(machine.conclusion, None, "the job has had its result");
+    }
+}
+
+#[test]
+fn due_rollback_survives_restart_and_matches_golden_file() {
+    let mut machine = Machine::upgraded();
+    machine.fails = |action| matches!(action, Action::Import { .. });
+    machine.order("job-2", Order::Rollback);
+    let golden = include_str!("golden/rollback.json");
+    assert_eq!(
+        serde_json::to_string_pretty(&machine.stored).unwrap(),
+        golden.trim_end()
+    );
+
+    machine.stored = serde_json::from_str(golden).unwrap();
+    machine.restart_agent();
+    assert_eq!(
+        machine.status().pending.as_deref(),
+        Some("cannot go back to version 1, and keeps trying: the disk has failed")
+    );
+    machine.fails = |_| false;
+    machine.wait(30_000);
+    assert_eq!(machine.active, copy_of("1"));
+}
+
+#[test]
+fn installing_the_current_version_ends_a_due_rollback() {
+    let mut machine = Machine::upgraded();
+    machine.fails = |action| matches!(action, Action::Import { .. });
+    machine.order("job-2", Order::Rollback);
+    machine.fails = |_| false;
+    machine.order("job-3", Order::InstallFetched { is_deployed: false });
+    machine.wait(10 * MINUTE);
+    assert_eq!(machine.active, copy_of("2"));
+    assert_eq!(machine.status().pending, None);
+    assert!(!machine.conclusion.unwrap().is_changed);
+}
+
+#[test]
+fn refused_rollback_is_not_retried() {
+    let mut machine = Machine::upgraded();
+    machine.fails = |action| matches!(action, Action::Stage { .. });
+    machine.error_code = code::UNTRUSTED;
+    machine.order("job-2", Order::Rollback);
+    machine.fails = |_| false;
+    machine.wait(10 * MINUTE);
+    assert_eq!(machine.active, copy_of("2"));
+    assert_eq!(machine.status().pending, None);
+}
+
+#[test]
+fn rollback_succeeds_before_a_short_deadline_without_claiming_that_it_works() {
+    let mut machine = Machine::upgraded();
+    machine.order("job-2", Order::Rollback);
+    machine.wait(5_000);
+    assert_eq!(machine.conclusion, None);
+    machine.send(Event::DeadlineNear("job-2".to_owned()));
+    let conclusion = machine.conclusion.take().unwrap();
+    assert_eq!(conclusion.error, None);
+    assert_eq!(conclusion.health.unwrap().condition, Condition::Unknown);
+    machine.wait(MINUTE);
+    assert_eq!(machine.status().report.condition, Some(Condition::Working));
+}
+
+#[test]
+fn near_deadline_does_not_shorten_a_trial() {
+    let mut machine = Machine::trying(steady);
+    machine.send(Event::DeadlineNear("job-1".to_owned()));
+    machine.wait(29_000);
+    assert_eq!(machine.conclusion, None);
+    machine.wait(2_000);
+    assert_eq!(machine.stored.current(), Some(&copy_of("2")));
 }
 
 #[test]

@@ -25,9 +25,19 @@ schema_in() { # schema_in DIRECTORY
     on till-1 "python3 -c 'import sqlite3, sys; print(*sqlite3.connect(sys.argv[1]).execute(\"PRAGMA user_version\"))' \
         /var/lib/private/palyra-apps/$1/sales.db"
 }
+# log_results TOKEN: the results of the jobs and the rollout of logs.read, as that token or else the operator sees them.
+log_results() {
+    local id
+    for id in $(palyra job ls --node till-1 --search logs.read -o name); do
+        env ${1:+PALYRA_TOKEN="$1"} palyra job describe "$id" -o json
+    done
+    env ${1:+PALYRA_TOKEN="$1"} palyra rollout results pos-logs -o json
+}
 
 migration() {
     local start viewer
+    echo "http://127.0.0.1:$(head -n 1 logs/receiver.out)/" >hook-url.txt
+    says '' guide notifications 'palyra notify create apps' --loopback
     mkdir -p cluster/example
     cp -r "$source/cluster/example/pos" cluster/example/
     sed -i 's/^healthy_for = .*/healthy_for = "1s"/; s/^start_within = .*/start_within = "15s"/' \
@@ -53,9 +63,13 @@ migration() {
     fails 7 'version 1.0 runs again.*exited with status 5' palyra deployment wait pos
     describes pos 'no printer for \[secret\]' --node till-1
     says 'no printer for \[secret\]' palyra node invoke till-1 logs.read --set unit=palyra-app-pos.api
+    says '' palyra rollout start logs.read --name pos-logs -l app=pos --set unit=palyra-app-pos.api --yes
     viewer=$(palyra token create pos-viewer --role viewer -o name)
     lacks printer env PALYRA_TOKEN="$viewer" sh -ec 'palyra deployment describe pos --node till-1 -o json
         palyra rollout results pos-r2 -o json'
+    says 'operators and admins only' log_results "$viewer"
+    lacks printer log_results "$viewer"
+    says printer log_results ''
     says '1 working' palyra deployment rollback pos
 
     on till-1 'systemctl stop palyra-app-pos.api'
@@ -81,6 +95,7 @@ migration() {
     describes pos 'redis lacks a secret' --node till-1
     on till-1 '! redis-cli -p 6380 ping 2>/dev/null && ! grep -rs sesame /run/credentials /var/lib/palyra-runner'
     undeploy pos till-1
+    says '' palyra notify rm apps --yes
     says '^pos.api pos.redis$' on till-1 'ls -A /var/lib/private/palyra-apps | grep pos | xargs'
     echo "a till sold again with its old data after a failed migration, without a network; without the copy, every" \
         "view said that it was failing"
@@ -180,6 +195,42 @@ failed_rotation() {
     await 90 "the deletion of the value" on till-2 '! grep -rs canary /var/lib/palyra-runner /run/credentials'
     says '1 of 1 succeeded' palyra bundle uninstall acme-ro --node till-2 --yes
     echo "the value of a failed rotation stayed out of the log, and a withdrawal needed no store of the agent"
+}
+
+# Rollbacks without a deployment, which no leader would repeat.
+single_rollback() {
+    local healthy_for=12s start_within=20s
+    push_service acme-sr 1 "$runs_forever"
+    push_service acme-sr 2 "$runs_forever"
+    says '' palyra bundle install acme-sr@1 --node till-2 --yes
+    says '' palyra bundle install acme-sr@2 --node till-2 --yes
+
+    on till-2 'systemctl stop palyra-runner.socket'
+    fails 12 'keeps trying to go back to version 1' palyra bundle rollback acme-sr --node till-2 --yes
+    await 60 "the report" says 'cannot go back to version 1' palyra node describe till-2
+    on till-2 'systemctl restart palyra-node; systemctl start palyra-runner.socket'
+    await 90 "the rollback" on till-2 'systemctl cat palyra-app-acme-sr.d | grep -q acme-sr/1_'
+    await 60 "the end of the report" lacks 'cannot go back' palyra node describe till-2
+
+    # The job's time ends before the service has run for `healthy_for`.
+    says '' palyra bundle install acme-sr@2 --node till-2 --yes
+    says '1 of 1 succeeded' palyra bundle rollback acme-sr --node till-2 --timeout 10s --yes
+    says '1 of 1 succeeded' palyra bundle uninstall acme-sr --node till-2 --yes
+    echo "a rollback that had failed was finished without a command, and one with a short timeout succeeded"
+}
+
+check_with_secret() {
+    local check=$'secrets = ["password"]\n[[check]]\nname = "login"\nprogram = "./login"\nuser = "root"\nevery = "5s"'
+    mkdir -p acme-cs
+    printf '#!/bin/sh\necho "refused: $(cat /var/lib/palyra-runner/.secrets/acme-cs/*)"; exit 2\n' |
+        install /dev/stdin acme-cs/login
+    trial='trial.check = "login"' push_service acme-cs 1 "$runs_forever" "$check"
+    says '' palyra node label till-3 check=login
+    echo canary | says '' palyra secret set cs --bundle acme-cs --credential password -l check=login
+    fails 7 'the check login: refused: \[secret\]' deploy acme-cs 1 till-3
+    says '' palyra deployment rm acme-cs --yes
+    says '' palyra secret rm cs --yes
+    echo "a secret that a check printed was masked in its cause"
 }
 
 other_systems() {

@@ -7,8 +7,8 @@ cd "$(dirname "$0")/../../.."
 : "${PALYRA_BIN:?names the directory of palyrad and palyra}"
 # `signers` comes last, because two machines then no longer trust the key with which the other parts sign.
 parts=${*:-disks services patches root_jobs root_off root_bundles applications deployments upgrade conversion
-    migration damage half_alive failed_rotation other_systems full_disk released_service
-    package released_agent logins tools scrapes access contractor cuts restored signers}
+    migration damage half_alive failed_rotation single_rollback check_with_secret other_systems full_disk
+    released_service package released_agent logins tools scrapes access contractor cuts restored signers}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-week.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR

@@ -68,10 +68,12 @@ pub(super) struct Next {
 /// A job, and what is known of its result.
 #[derive(Debug, Clone)]
 pub(super) struct Job {
+    /// Empty for a retried rollback, whose result nobody waits for.
     id: String,
     order: Order,
     postpone_until: Millis,
     is_cancelled: bool,
+    is_deadline_near: bool,
     is_changed: bool,
     removed: Option<Version>,
     error: Option<JobError>,
@@ -86,11 +88,16 @@ impl Job {
             order,
             postpone_until,
             is_cancelled: false,
+            is_deadline_near: false,
             is_changed: false,
             removed: None,
             error: None,
             output: String::new(),
         }
+    }
+
+    pub(super) fn retried_rollback(postpone_until: Millis) -> Job {
+        Job::new(String::new(), Order::Rollback, postpone_until)
     }
 }
 
@@ -114,21 +121,29 @@ impl Life {
     }
 
     pub(super) fn cancel(&mut self, id: &str, postpone_ms: Millis) {
-        for job in self
-            .job
-            .iter_mut()
-            .chain(&mut self.queue)
-            .filter(|job| job.id == id)
-        {
+        let postpone_until = self.now + postpone_ms;
+        for job in self.jobs_with(id) {
             job.is_cancelled = true;
-            job.postpone_until = self.now + postpone_ms;
+            job.postpone_until = postpone_until;
         }
+    }
+
+    pub(super) fn skip_verification(&mut self, id: &str) {
+        for job in self.jobs_with(id) {
+            job.is_deadline_near = true;
+        }
+    }
+
+    fn jobs_with(&mut self, id: &str) -> impl Iterator<Item = &mut Job> {
+        let all = self.job.iter_mut().chain(&mut self.queue);
+        all.filter(move |job| job.id == id)
     }
 
     /// The effect that the phase waits for. `None` if it has passed to another phase or added a chore.
     pub(super) fn advance(&mut self) -> Option<Effect> {
         let job = self.job.as_ref().map_or(String::new(), |job| job.id.clone());
         let is_cancelled = self.job.as_ref().is_some_and(|job| job.is_cancelled);
+        let is_deadline_near = self.job.as_ref().is_some_and(|job| job.is_deadline_near);
         match self.phase.clone() {
             Phase::Idle => return self.advance_idle(),
             Phase::Admitting => self.admit(),
@@ -150,9 +165,10 @@ impl Life {
                 return Some(Effect::Run(Action::ReadOutput(services)));
             }
             Phase::Verifying(None) => self.begin_verification(),
+            Phase::Verifying(Some(_)) if is_cancelled || is_deadline_near => self.phase = Phase::Finishing,
             Phase::Verifying(Some(_)) => match self.watched_profile() {
-                Some(profile) if !is_cancelled => return Some(self.observe(Proof::look(profile, false))),
-                _ => self.phase = Phase::Finishing,
+                Some(profile) => return Some(self.observe(Proof::look(profile, false))),
+                None => self.phase = Phase::Finishing,
             },
             Phase::Finishing => self.finish(),
         }
@@ -180,9 +196,12 @@ impl Life {
             ) => {
                 self.on_staged(*copy, profile, kept.is_some(), is_rewritten);
             }
-            (Phase::Staging(_), Err(error)) => self.abandon(error, &[Chore::Collect]),
+            (Phase::Staging(_), Err(error)) if error.code == code::IO || self.state.is_rollback_due => {
+                self.fail_before_commit(error, &[]);
+            }
+            (Phase::Staging(_), Err(refusal)) => self.abandon(refusal, &[Chore::Collect]),
             (Phase::Importing(next), Ok(_)) => self.phase = Phase::Committing(next),
-            (Phase::Importing(_), Err(error)) => self.abandon(error, &[Chore::Switch, Chore::Collect]),
+            (Phase::Importing(_), Err(error)) => self.fail_before_commit(error, &[Chore::Switch]),
             (Phase::Committing(next), Ok(_)) => self.on_committed(*next),
             // A trial that cannot be counted could begin without end, and one that cannot be stored has not passed.
             (Phase::Committing(_) | Phase::Accepting(..), Err(error)) if self.state.tried().is_some() => {
@@ -190,7 +209,7 @@ impl Life {
             }
             // The new state is on the disk if only its sync has failed.
             (Phase::Committing(_), Err(error)) => {
-                self.abandon(error, &[Chore::Save, Chore::Switch, Chore::Collect])
+                self.fail_before_commit(error, &[Chore::Save, Chore::Switch]);
             }
             (Phase::Starting, Ok(_)) => {
                 self.observe_at = self.now;
@@ -263,10 +282,8 @@ impl Life {
             self.queue.extend(self.job.take());
             self.phase = Phase::Idle;
         } else if let Some(pending) = self.pending().filter(|_| is_blocked) {
-            self.abandon(
-                unfinished(&format!("nothing was changed, because the machine {pending}")),
-                &[],
-            );
+            let error = unfinished(&format!("nothing was changed, because the machine {pending}"));
+            self.fail_before_commit(error, &[]);
         } else if order == Order::Remove {
             self.remove();
         } else if order == Order::Rollback {
@@ -296,10 +313,12 @@ impl Life {
     }
 
     fn on_staged(&mut self, copy: Unpacked, profile: Profile, is_rollback: bool, is_rewritten: bool) {
-        let mut state = self.state.clone();
+        let mut before = self.state.clone();
+        before.is_rollback_due = false;
+        let mut state = before.clone();
         state.install(copy, profile.trial.is_some() && !is_rollback);
         if let Some(job) = &mut self.job {
-            job.is_changed = state != self.state || is_rewritten || self.difference.is_some();
+            job.is_changed = state != before || is_rewritten || self.difference.is_some();
             state.begin_trial(Some(&job.id));
         }
         state.unfinished = state.tried().is_none().then_some(Unfinished::Start);
@@ -400,6 +419,21 @@ impl Life {
         self.phase = Phase::Finishing;
     }
 
+    /// Fails a job for a cause that may pass. A rollback is then retried.
+    fn fail_before_commit(&mut self, error: Error, chores: &[Chore]) {
+        let is_rollback = self
+            .job
+            .as_ref()
+            .is_some_and(|job| job.order == Order::Rollback && !job.is_cancelled);
+        if is_rollback && let Some(deferred) = self.defer_rollback(&error) {
+            // The staged settings stay. On a full disk, writing them for each retry would use up the reserve.
+            self.abandon(deferred, chores);
+        } else {
+            self.chores.add([Chore::Collect]);
+            self.abandon(error, chores);
+        }
+    }
+
     /// Fails a job that has changed nothing. The chores delete what it has prepared.
     fn abandon(&mut self, error: Error, chores: &[Chore]) {
         if let Some(job) = &mut self.job {
@@ -411,7 +445,9 @@ impl Life {
 
     fn finish(&mut self) {
         self.phase = Phase::Idle;
-        let Some(job) = self.job.take() else { return };
+        let Some(job) = self.job.take().filter(|job| !job.id.is_empty()) else {
+            return;
+        };
         let verdict = self.verdict_of(&job);
         let kept = self.state.previous().map(|copy| copy.release.version.clone());
         let conclusion = Conclusion {

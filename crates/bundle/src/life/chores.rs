@@ -5,14 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::backoff::Backoff;
 use super::watch::Watch;
 use super::{Action, Activation, Answer, INSPECT_EVERY, Life, Millis};
 use crate::state::Unfinished;
 use crate::{Error, Result, State, code};
-
-/// The first and the longest backoff after a failure.
-const BACKOFF_MIN: Millis = 2_000;
-const BACKOFF_MAX: Millis = 30_000;
 
 /// The chores, in the order in which they run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,8 +34,7 @@ pub(super) struct Chores {
     running: Option<Chore>,
     /// The first error of each chore that has not succeeded since.
     failed: BTreeMap<Chore, Error>,
-    retry_at: Millis,
-    backoff: Millis,
+    backoff: Backoff,
 }
 
 impl Chores {
@@ -55,7 +51,7 @@ impl Chores {
     }
 
     pub(super) fn retry_at(&self) -> Option<Millis> {
-        (!self.failed.is_empty()).then_some(self.retry_at)
+        (!self.failed.is_empty()).then_some(self.backoff.retry_at)
     }
 
     pub(super) fn retry_now(&mut self) {
@@ -64,10 +60,9 @@ impl Chores {
 
     fn fail(&mut self, now: Millis, chore: Chore, error: Error) {
         if self.failed.is_empty() {
-            self.backoff = 0;
+            self.backoff = Backoff::default();
         }
-        self.backoff = (2 * self.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
-        self.retry_at = now + self.backoff;
+        self.backoff.extend(now);
         // The text is reported, so it must not change with each try.
         if self
             .failed
@@ -284,7 +279,7 @@ impl Life {
         ))
     }
 
-    /// Describes the most important chore that keeps failing.
+    /// Describes the most important step that keeps failing.
     pub(super) fn pending(&self) -> Option<String> {
         if let Some(error) = self.chores.failed.get(&Chore::Forget) {
             return Some(format!(
@@ -292,13 +287,16 @@ impl Life {
                 error.message
             ));
         }
-        self.unfinished_switch().or_else(|| {
-            let error = self.chores.failed.get(&Chore::Save)?;
-            Some(format!(
-                "cannot record its last change, and keeps trying: {}",
-                error.message
-            ))
-        })
+        self.unfinished_switch()
+            .or_else(|| self.unfinished_save())
+            .or_else(|| self.unfinished_rollback())
+    }
+
+    fn unfinished_save(&self) -> Option<String> {
+        let cause = &self.chores.failed.get(&Chore::Save)?.message;
+        Some(format!(
+            "cannot record its last change, and keeps trying: {cause}"
+        ))
     }
 
     /// Whether the root runner may not know how the last trial has ended. No other change may reach it before that,

@@ -29,6 +29,9 @@ pub enum Event {
         /// How long an application may postpone the undo.
         postpone_ms: Millis,
     },
+    /// The deadline of the job with this id is near. It then gives its result without waiting for the services, unless
+    /// a trial needs them.
+    DeadlineNear(String),
     /// The machine may no longer have the secrets with these sources.
     SecretsWithdrawn(BTreeSet<String>),
     /// The owner has had the agent read its files again.
@@ -87,14 +90,14 @@ pub enum Action {
     Save(Box<State>),
     /// Make the files of a version ready, and check that the machine can offer it: [`Answer::Staged`].
     Stage {
-        /// The job, which has the fetched version and its configuration.
+        /// The job, which has the fetched version and its configuration. Empty for a retried rollback.
         job: String,
         /// For a rollback: the kept copy, in place of a fetched version.
         kept: Option<Unpacked>,
     },
     /// Give the root runner its own copy of a staged version, if it needs one, with the values of its secrets.
     Import {
-        /// The job, which has those values.
+        /// The job, which has those values. Empty for a retried rollback.
         job: String,
         /// The staged version.
         copy: Unpacked,

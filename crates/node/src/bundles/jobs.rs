@@ -15,7 +15,7 @@ use palyra_runner::services::Postponement;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::driver::{self, Reply, Waiter, millis};
 use super::fetch::{self, DOWNLOADED, Fetched, Request, fetch, outcome};
@@ -25,6 +25,9 @@ const NAME_INPUT: &str = concat!(
     r#"{"type":"object","properties":{"name":{"type":"string","description":"The bundle's name"}},"#,
     r#""required":["name"],"additionalProperties":false}"#
 );
+
+/// The time that a result needs to reach the cluster, after the facts that precede it.
+const RESULT_MARGIN: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -213,7 +216,7 @@ impl Change {
         let reply = tokio::select! {
             biased;
             reply = &mut receiver => reply,
-            stop = job.interrupted() => {
+            stop = interrupted(job, name) => {
                 if stop == Stop::Agent {
                     return Err(agent_stopped());
                 }
@@ -226,6 +229,18 @@ impl Change {
             _ => Err(agent_stopped()),
         }
     }
+}
+
+/// Waits until the job should end. Shortly before its deadline, the life stops waiting for the services, so that a
+/// change that has been made is not reported as timed out.
+async fn interrupted(job: &Job, name: &str) -> Stop {
+    let left = job.task.deadline - Instant::now();
+    tokio::select! {
+        stop = job.interrupted() => return stop,
+        () = sleep(left - RESULT_MARGIN.min(left / 2)) => {}
+    }
+    driver::send(&job.context, name, Event::DeadlineNear(job.task.id.clone()), None);
+    job.interrupted().await
 }
 
 fn cancel(job: &Job, name: &str) {

@@ -119,7 +119,15 @@ impl Host {
         }
     }
 
+    /// The request of an open job, or that of a retried rollback, which has no id.
     pub(super) fn request(&self, job: &str) -> Request {
+        if job.is_empty() {
+            return Request {
+                order: Order::Rollback,
+                build: None,
+                delivery: None,
+            };
+        }
         let found = self.jobs.iter().find(|(id, _)| id == job);
         found.expect("an effect names an open job").1.clone()
     }
@@ -133,7 +141,12 @@ impl Host {
                     self.runner_state().secrets(),
                 ));
             }
-            Action::Stage { job, kept } => return self.stage(self.request(&job), kept),
+            Action::Stage { job, kept } => {
+                if job.is_empty() {
+                    self.reach("host-rollback-retried");
+                }
+                return self.stage(self.request(&job), kept);
+            }
             Action::ReadOutput(_) => return Ok(Answer::Output("till:\ncannot sell\n".to_owned())),
             Action::Inspect(copy) => {
                 let has_manifest = self.store.dirs.contains_key(&copy.dir);

@@ -3,7 +3,7 @@
 //! A machine cannot recover from three events without a command, and the checks then require that it reports the cause:
 //! the owner damages the agent's `state.json`; the owner deletes the root runner's store; the agent restarts after a
 //! removal that the disk has refused to record. If the owner deletes the agent's store, the machine reports no bundle,
-//! and leaves its services running.
+//! and leaves its services running. A rollback stays pending while the owner has damaged the kept version.
 
 use std::collections::BTreeSet;
 
@@ -188,7 +188,10 @@ impl Host {
         if self.needs_reinstallation() {
             return None;
         }
-        require!(self.status.pending.is_none(), "a step is still pending");
+        require!(
+            self.status.pending.is_none() || self.lacks_way_back(state),
+            "a step is still pending"
+        );
         require!(
             self.system.data_copy == DataCopy::None,
             "the copy of the data is left over"
@@ -207,6 +210,21 @@ impl Host {
             );
         }
         None
+    }
+
+    /// Whether the pending step is a rollback to a version whose files the owner has damaged.
+    fn lacks_way_back(&self, state: &State) -> bool {
+        let pending = self.status.pending.as_deref().unwrap_or_default();
+        let Some(kept) = state.previous().filter(|_| pending.starts_with("cannot go back")) else {
+            return false;
+        };
+        let has_runner_copy = self
+            .runner_state()
+            .copies()
+            .any(|own| own.release == kept.release && self.system.store.is_intact(own));
+        let is_intact =
+            self.store.is_intact(kept) && (has_runner_copy || !self.catalog.build_of(kept).has_services());
+        !is_intact && self.faults.owner_acted_at.is_some()
     }
 
     fn check_works(&self, current: &Unpacked) -> Option<String> {

@@ -33,6 +33,7 @@ const NEEDED: &[&str] = &[
     "host-reserve-used",
     "host-reserve-used-up",
     "host-restore-resumed",
+    "host-rollback-retried",
     "host-rolled-back",
     "host-runner-killed",
     "host-save-unconfirmed",
