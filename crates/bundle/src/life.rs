@@ -73,7 +73,7 @@ pub struct Life {
     /// Until when the applications may postpone their stop.
     postpone_until: Millis,
     /// How long they may postpone it for a retried rollback.
-    postpone_ms: Millis,
+    postpone_limit_ms: Millis,
     inspect_at: Millis,
     observe_at: Millis,
     reported: Option<Status>,
@@ -125,7 +125,7 @@ impl Life {
     fn apply(&mut self, event: Event) {
         match event {
             Event::AgentStarted { postpone_ms } => {
-                self.postpone_ms = postpone_ms;
+                self.postpone_limit_ms = postpone_ms;
                 self.postpone_until = self.now + postpone_ms;
                 // The last agent may have stopped after the root runner had taken a version, and before the commit.
                 self.chores.add([Chore::Switch, Chore::Offer]);
@@ -134,8 +134,9 @@ impl Life {
                 job,
                 order,
                 postpone_ms,
+                postpone_limit_ms,
             } => {
-                self.postpone_ms = postpone_ms;
+                self.postpone_limit_ms = postpone_limit_ms;
                 self.queue.push_back(Job::new(job, order, self.now + postpone_ms));
             }
             Event::Cancelled { job, postpone_ms } => self.cancel(&job, postpone_ms),

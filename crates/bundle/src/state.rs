@@ -311,7 +311,6 @@ impl State {
         self.kept = None;
         self.trial = None;
         self.earlier_config = None;
-        self.is_rollback_due = false;
     }
 
     /// Removes the secrets with these sources from the configurations.

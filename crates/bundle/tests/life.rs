@@ -73,6 +73,9 @@ struct Machine {
     /// The version whose service runs, and since when.
     active: Unpacked,
     activated_at: Millis,
+    /// How long the last activation let the service postpone its stop.
+    postpone_ms: Millis,
+    old_program: Program,
     new_program: Program,
     /// Selects the actions that fail.
     fails: fn(&Action) -> bool,
@@ -91,6 +94,8 @@ impl Machine {
             stored: State::default(),
             active: copy_of("1"),
             activated_at: 0,
+            postpone_ms: 0,
+            old_program: steady,
             new_program,
             fails: |_| false,
             error_code: code::IO,
@@ -116,6 +121,7 @@ impl Machine {
             job: job.to_owned(),
             order,
             postpone_ms: 0,
+            postpone_limit_ms: 5 * MINUTE,
         });
     }
 
@@ -162,6 +168,7 @@ impl Machine {
                 }
             }
             Action::Activate(activation) if activation.copy.as_ref() != Some(&self.active) => {
+                self.postpone_ms = activation.postpone_ms;
                 self.active = activation.copy.unwrap();
                 self.activated_at = self.now;
                 Answer::Done
@@ -180,7 +187,7 @@ impl Machine {
         let program = if self.active == copy_of("2") {
             self.new_program
         } else {
-            steady
+            self.old_program
         };
         Observation {
             services: vec![("till".to_owned(), program(self.now - self.activated_at))],
@@ -302,6 +309,7 @@ fn rollback_that_fails_before_its_commit_is_shown_and_retried() {
         machine.fails = |_| false;
         machine.wait(2 * MINUTE);
         assert_eq!(machine.active, copy_of("1"));
+        assert_eq!(machine.postpone_ms, 5 * MINUTE, "a retry waits for a sale too");
         assert_eq!(machine.stored.current(), Some(&copy_of("1")));
         assert_eq!(machine.status().pending, None);
         assert_eq!(machine.status().report.condition, Some(Condition::Working));
@@ -332,16 +340,40 @@ fn due_rollback_survives_restart_and_matches_golden_file() {
 }
 
 #[test]
-fn installing_the_current_version_ends_a_due_rollback() {
+fn later_installation_ends_a_due_rollback_even_if_it_fails() {
     let mut machine = Machine::upgraded();
     machine.fails = |action| matches!(action, Action::Import { .. });
     machine.order("job-2", Order::Rollback);
-    machine.fails = |_| false;
     machine.order("job-3", Order::InstallFetched { is_deployed: false });
+    machine.fails = |_| false;
+    machine.restart_agent();
     machine.wait(10 * MINUTE);
     assert_eq!(machine.active, copy_of("2"));
     assert_eq!(machine.status().pending, None);
-    assert!(!machine.conclusion.unwrap().is_changed);
+}
+
+#[test]
+fn retried_rollback_to_a_failing_version_is_reported_and_delays_no_job() {
+    let mut machine = Machine::upgraded();
+    machine.old_program = |age| crashing(age, 0);
+    machine.fails = |action| matches!(action, Action::Import { .. });
+    machine.order("job-2", Order::Rollback);
+    machine.fails = |_| false;
+    machine.wait(5_000);
+    assert_eq!(machine.status().report.condition, Some(Condition::Failing));
+    machine.order("job-3", Order::Remove);
+    assert_eq!(machine.stored.current(), None);
+}
+
+#[test]
+fn rollback_that_fails_before_a_short_deadline_has_the_output() {
+    let mut machine = Machine::upgraded();
+    machine.old_program = |age| crashing(age, 0);
+    machine.order("job-2", Order::Rollback);
+    machine.wait(5_000);
+    machine.send(Event::DeadlineNear("job-2".to_owned()));
+    assert!(machine.failure().contains("exited with status 1"));
+    assert!(machine.conclusion.unwrap().output.contains("no such table"));
 }
 
 #[test]

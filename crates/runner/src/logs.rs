@@ -8,7 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use palyra_bundle::{explain, output};
+use palyra_bundle::explain;
+use palyra_bundle::output::{self, Mask};
 use palyra_capability::standard::RESTRICTED_LOG;
 use palyra_capability::sys::protected::check_owner;
 use palyra_capability::{MAX_OUTPUT, StoredResult, load_usable, standard};
@@ -169,11 +170,9 @@ impl LogRead {
 }
 
 /// Masks the result of a bundle's check. Its first line becomes a cause, which viewers and receivers get.
-pub(super) fn mask_check(bundle: &str, result: &mut StoredResult) -> Result<(), String> {
-    let mask = secrets::mask(bundle)?;
+pub(super) fn mask_check(mask: &Mask, result: &mut StoredResult) {
     if let Ok((code, text)) = serde_json::from_str::<(i32, String)>(&result.payload) {
         result.payload = serde_json::json!([code, mask.apply(&text)]).to_string();
     }
     result.error_message = mask.apply(&result.error_message);
-    Ok(())
 }

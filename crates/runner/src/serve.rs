@@ -29,7 +29,7 @@ use super::logs::{self, LogRead};
 use super::steps::{self, Refusal};
 use super::{
     DEFINITIONS, JOBS, NOT_STARTED, Request, Run, SOCKET, Settings, copies, copy_of, import, job_file,
-    services, units_with_shared_logs,
+    secrets, services, units_with_shared_logs,
 };
 
 /// The version of the runner. It is set for jobs, and for an upgraded runner, which must not choose a version again.
@@ -269,16 +269,18 @@ async fn execute(
         on_reboot: capability.reboots.then_some(&|| ()),
         ..exec::Run::of(capability, &program, Path::new("/"))
     };
+    let checked_bundle = request.bundle.as_ref().filter(|_| capability.every.is_some());
+    // A secret may be deleted or added while the check runs.
+    let mut masks = Vec::from_iter(checked_bundle.map(|(name, _)| secrets::mask(name)));
     let Some(mut result) = run_with_live_log(run, &request.job, stream).await? else {
         return Ok(Outcome::Detached);
     };
     if let Some(read) = &log_read {
         read.finish(&mut result.payload)?;
     }
-    if let Some((bundle, _)) = &request.bundle
-        && capability.every.is_some()
-    {
-        logs::mask_check(bundle, &mut result)?;
+    masks.extend(checked_bundle.map(|(name, _)| secrets::mask(name)));
+    for mask in masks {
+        logs::mask_check(&mask?, &mut result);
     }
     Ok(Outcome::Stored(Box::new(result)))
 }

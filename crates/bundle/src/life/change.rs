@@ -73,7 +73,8 @@ pub(super) struct Job {
     order: Order,
     postpone_until: Millis,
     is_cancelled: bool,
-    is_deadline_near: bool,
+    /// Whether the job ends without waiting for the current version to work. The watch then reports that.
+    skips_verification: bool,
     is_changed: bool,
     removed: Option<Version>,
     error: Option<JobError>,
@@ -88,7 +89,7 @@ impl Job {
             order,
             postpone_until,
             is_cancelled: false,
-            is_deadline_near: false,
+            skips_verification: false,
             is_changed: false,
             removed: None,
             error: None,
@@ -97,12 +98,18 @@ impl Job {
     }
 
     pub(super) fn retried_rollback(postpone_until: Millis) -> Job {
-        Job::new(String::new(), Order::Rollback, postpone_until)
+        Job {
+            skips_verification: true,
+            ..Job::new(String::new(), Order::Rollback, postpone_until)
+        }
     }
 }
 
 impl Life {
     pub(super) fn begin_job(&mut self, mut job: Job) {
+        if job.order != Order::Rollback && !job.is_cancelled && self.verdict_of(&job).is_none() {
+            self.drop_due_rollback();
+        }
         // An earlier agent has begun this job, and its trial has ended.
         if self.verdict_of(&job).is_some() {
             self.phase = Phase::Verifying(None);
@@ -130,7 +137,7 @@ impl Life {
 
     pub(super) fn skip_verification(&mut self, id: &str) {
         for job in self.jobs_with(id) {
-            job.is_deadline_near = true;
+            job.skips_verification = true;
         }
     }
 
@@ -143,7 +150,7 @@ impl Life {
     pub(super) fn advance(&mut self) -> Option<Effect> {
         let job = self.job.as_ref().map_or(String::new(), |job| job.id.clone());
         let is_cancelled = self.job.as_ref().is_some_and(|job| job.is_cancelled);
-        let is_deadline_near = self.job.as_ref().is_some_and(|job| job.is_deadline_near);
+        let skips_verification = self.job.as_ref().is_some_and(|job| job.skips_verification);
         match self.phase.clone() {
             Phase::Idle => return self.advance_idle(),
             Phase::Admitting => self.admit(),
@@ -165,7 +172,13 @@ impl Life {
                 return Some(Effect::Run(Action::ReadOutput(services)));
             }
             Phase::Verifying(None) => self.begin_verification(),
-            Phase::Verifying(Some(_)) if is_cancelled || is_deadline_near => self.phase = Phase::Finishing,
+            Phase::Verifying(Some(_)) if is_cancelled => self.phase = Phase::Finishing,
+            Phase::Verifying(Some(_)) if skips_verification => {
+                self.phase = match self.watch.failure() {
+                    Some(failure) => Phase::Explaining(self.services_behind(Some(failure))),
+                    None => Phase::Finishing,
+                };
+            }
             Phase::Verifying(Some(_)) => match self.watched_profile() {
                 Some(profile) => return Some(self.observe(Proof::look(profile, false))),
                 None => self.phase = Phase::Finishing,
@@ -313,12 +326,11 @@ impl Life {
     }
 
     fn on_staged(&mut self, copy: Unpacked, profile: Profile, is_rollback: bool, is_rewritten: bool) {
-        let mut before = self.state.clone();
-        before.is_rollback_due = false;
-        let mut state = before.clone();
+        let mut state = self.state.clone();
+        state.is_rollback_due = false;
         state.install(copy, profile.trial.is_some() && !is_rollback);
         if let Some(job) = &mut self.job {
-            job.is_changed = state != before || is_rewritten || self.difference.is_some();
+            job.is_changed = state != self.state || is_rewritten || self.difference.is_some();
             state.begin_trial(Some(&job.id));
         }
         state.unfinished = state.tried().is_none().then_some(Unfinished::Start);
@@ -402,12 +414,8 @@ impl Life {
     fn begin_verification(&mut self) {
         // A job that has changed nothing need not wait for a slow start of a version that is known to fail.
         let is_unchanged = self.job.as_ref().is_some_and(|job| !job.is_changed);
-        let is_failing = self
-            .watch
-            .health()
-            .is_some_and(|health| health.condition == Condition::Failing);
         let mut limit = self.start_within();
-        if is_unchanged && is_failing {
+        if is_unchanged && self.watch.failure().is_some() {
             limit = limit.min(SETTLED_AFTER);
         }
         self.observe_at = self.now;
@@ -445,9 +453,10 @@ impl Life {
 
     fn finish(&mut self) {
         self.phase = Phase::Idle;
-        let Some(job) = self.job.take().filter(|job| !job.id.is_empty()) else {
-            return;
-        };
+        let Some(job) = self.job.take() else { return };
+        if job.id.is_empty() {
+            return self.end_retry();
+        }
         let verdict = self.verdict_of(&job);
         let kept = self.state.previous().map(|copy| copy.release.version.clone());
         let conclusion = Conclusion {
@@ -479,11 +488,7 @@ impl Life {
         // version, one broken machine would halt the rollback of all others. A passed trial stays passed, too.
         let is_judged =
             job.order != Order::InstallFetched { is_deployed: true } && self.verdict_of(job).is_none();
-        let failing = self
-            .watch
-            .finding()
-            .filter(|finding| finding.kind.condition() == Condition::Failing);
-        if let (Some(finding), Some(current)) = (failing, self.state.current())
+        if let (Some(finding), Some(current)) = (self.watch.failure(), self.state.current())
             && (is_judged || finding.kind == Kind::CannotStart)
         {
             let code = if finding.kind == Kind::CannotStart {

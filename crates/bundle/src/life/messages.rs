@@ -21,6 +21,8 @@ pub enum Event {
         order: Order,
         /// How long an application may still postpone its stop.
         postpone_ms: Millis,
+        /// How long it could postpone that at first, and may again for a retry.
+        postpone_limit_ms: Millis,
     },
     /// A job was cancelled, or its deadline has passed.
     Cancelled {

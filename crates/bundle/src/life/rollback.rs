@@ -1,8 +1,8 @@
 //! Retries a rollback whose job has failed before its commit. After the commit, the chores finish a rollback.
 //!
 //! The job ends with the error, and the stored state says that the rollback is due. Each retry passes through all
-//! phases of a job, so it checks the owner's keys and the kept files again. Any later installation or removal that is
-//! committed replaces it.
+//! phases of a job, so it checks the owner's keys and the kept files again. Any later installation or removal ends it,
+//! even one that fails itself.
 
 use super::backoff::Backoff;
 use super::change::Job;
@@ -62,8 +62,18 @@ impl Life {
     }
 
     pub(super) fn retry_rollback(&mut self) {
+        self.begin_job(Job::retried_rollback(self.now + self.postpone_limit_ms));
+    }
+
+    /// The delay counts from the end of a retry, so that slow retries leave time to watch the services.
+    pub(super) fn end_retry(&mut self) {
         self.rollback.backoff.extend(self.now);
-        self.begin_job(Job::retried_rollback(self.now + self.postpone_ms));
+    }
+
+    pub(super) fn drop_due_rollback(&mut self) {
+        if std::mem::take(&mut self.state.is_rollback_due) {
+            self.chores.add([Chore::Save]);
+        }
     }
 
     pub(super) fn unfinished_rollback(&self) -> Option<String> {

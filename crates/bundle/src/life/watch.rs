@@ -75,7 +75,13 @@ impl Watch {
         }
     }
 
-    pub(super) fn finding(&self) -> Option<&Finding> {
+    /// The finding, if the bundle is reported as failing.
+    pub(super) fn failure(&self) -> Option<&Finding> {
+        self.finding()
+            .filter(|finding| finding.kind.condition() == Condition::Failing)
+    }
+
+    fn finding(&self) -> Option<&Finding> {
         match &self.reported {
             Reported::NotWorking { finding, .. } => Some(finding),
             _ => None,

@@ -39,6 +39,8 @@ struct Named {
 struct Change {
     order: Order,
     postponement: Postponement,
+    /// The whole time of that postponement.
+    postpone_limit: Duration,
     fetched: Option<Fetched>,
     delivery: Option<Delivery>,
 }
@@ -173,9 +175,11 @@ fn check_time(job: &Job, new: &Verified) -> Result<(), Outcome> {
 
 impl Change {
     fn new(job: &Job, name: &str, order: Order) -> Change {
+        let postponement = services::postponement(&job.context.data, Some(name));
         Change {
             order,
-            postponement: services::postponement(&job.context.data, Some(name)),
+            postpone_limit: postponement.left(),
+            postponement,
             fetched: None,
             delivery: None,
         }
@@ -195,6 +199,7 @@ impl Change {
             job: job.task.id.clone(),
             order: self.order,
             postpone_ms: millis(self.postponement.left()),
+            postpone_limit_ms: millis(self.postpone_limit),
         };
         let waiter = Waiter {
             job: job.clone(),

@@ -26,6 +26,7 @@ pub(super) fn ordered(job: &str, order: Order) -> Event {
         job: job.to_owned(),
         order,
         postpone_ms: 0,
+        postpone_limit_ms: 0,
     }
 }
 
