@@ -212,9 +212,9 @@ single_rollback() {
     await 90 "the rollback" on till-2 'systemctl cat palyra-app-acme-sr.d | grep -q acme-sr/1_'
     await 60 "the end of the report" lacks 'cannot go back' palyra node describe till-2
 
-    # The job's time ends before the service has run for `healthy_for`.
+    # The job's time ends before the service has run for `healthy_for`. Unlike a rollout, it accepts no late result.
     says '' palyra bundle install acme-sr@2 --node till-2 --yes
-    says '1 of 1 succeeded' palyra bundle rollback acme-sr --node till-2 --timeout 10s --yes
+    says '"version": *"1"' palyra node invoke till-2 bundle.rollback --set name=acme-sr --timeout 10s
     says '1 of 1 succeeded' palyra bundle uninstall acme-sr --node till-2 --yes
     echo "a rollback that had failed was finished without a command, and one with a short timeout succeeded"
 }
