@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} could not start again.
           runbook: docs/alerts/PalyraSelfCheckFailing.md
+      - alert: PalyraClusterHeld
+        expr: palyra_cluster_held == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The restored cluster of replica {{ $labels.instance }} has not been opened.
+          runbook: docs/alerts/PalyraClusterHeld.md
       - alert: PalyraCallsFailing
         expr: |
           sum without (grpc_service, grpc_method, grpc_code) (rate(grpc_server_handled_total{grpc_service=~"palyra.*",grpc_code=~"Unknown|DeadlineExceeded|Internal|Unavailable"}[5m]))

@@ -89,6 +89,18 @@ tests:
               runbook: docs/alerts/PalyraSelfCheckFailing.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_cluster_held{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_cluster_held{job="palyra",instance="good"}', values: 1+0x30 0+0x60}
+    alert_rule_test:
+      - alertname: PalyraClusterHeld
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: The restored cluster of replica bad has not been opened.
+              runbook: docs/alerts/PalyraClusterHeld.md
+  - interval: 1m
+    input_series:
       - {series: 'grpc_server_handled_total{job="palyra",instance="bad",grpc_service="palyra.a",grpc_code="Unavailable"}', values: 0+10x90}
       - {series: 'grpc_server_handled_total{job="palyra",instance="good",grpc_service="palyra.a",grpc_code="Unavailable"}', values: 0+1x90}
       - {series: 'grpc_server_handled_total{job="palyra",instance="bad",grpc_service="palyra.a",grpc_code="NotFound"}', values: 0+90x90}

@@ -6,7 +6,7 @@ use palyra_tests::skip;
 use crate::recovery::backups::{S3_CURL, find_seaweedfs, start_s3};
 
 /// Returns the guide's code block in `language` at `position`, with the lab's port for the collector.
-fn guide(lab: &Lab, language: &str, position: usize) -> String {
+pub(crate) fn guide(lab: &Lab, language: &str, position: usize) -> String {
     let text = std::fs::read_to_string("../docs/guides/audit-export.md").unwrap();
     let block = text.split(&format!("```{language}\n")).nth(position + 1).unwrap();
     block
@@ -16,7 +16,7 @@ fn guide(lab: &Lab, language: &str, position: usize) -> String {
         .replace("8099", &lab.port(4, 0).to_string())
 }
 
-fn start_collector(lab: &mut Lab) {
+pub(crate) fn start_collector(lab: &mut Lab) {
     std::fs::write(lab.path().join("collector.py"), guide(lab, "python", 0)).unwrap();
     lab.spawn("collector", "python3 collector.py");
 }

@@ -1,6 +1,7 @@
 //! Backups and disaster recovery: restores, lost majorities, full disks, and the rollback of an upgrade.
 
 pub(crate) mod backups;
+mod hold;
 pub(crate) mod majority;
 
 use palyra_tests::lab::{Lab, wait_for};

@@ -1,12 +1,15 @@
 //! Audit exports: batches of journal rows as lines of JSON, and their offline verification.
 //!
 //! The leader chooses a batch with [`next_batch`] and commits its range. It then sends what [`render`] returns. A
-//! [`Verifier`] needs only those lines. Everything here is a pure function of its input.
+//! [`Verifier`] needs only those lines, and [`LaterRows`] finds in them what a restore has lost. Everything here is a
+//! pure function of its input.
 
 mod batch;
+mod later;
 mod line;
 mod verify;
 
 pub use batch::{Rendered, next_batch, render};
+pub use later::{Ending, LaterChanges, LaterRows, Review, Target};
 pub use line::Position;
 pub use verify::{Finding, Kind, Report, Selection, Verifier};

@@ -147,8 +147,8 @@ impl RowLine {
         self.action == "receiver.set" && self.detail.get("format").is_some_and(|it| it == "journal")
     }
 
-    /// Returns the row's time in milliseconds if its fields match its hash.
-    pub(crate) fn checked_time(self) -> Option<u64> {
+    /// Returns the row if its fields match its hash.
+    pub(crate) fn checked(self) -> Option<Row> {
         let row = Row {
             index: self.cursor.index,
             ordinal: self.cursor.ordinal,
@@ -167,6 +167,6 @@ impl RowLine {
             prev_hash: self.prev_hash.0,
             hash: self.hash.0,
         };
-        (row_hash(&row) == row.hash).then_some(row.at_ms)
+        (row_hash(&row) == row.hash).then_some(row)
     }
 }

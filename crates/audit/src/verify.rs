@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-use palyra_state::Digest;
 use palyra_state::journal::{self, Class};
+use palyra_state::{Digest, Row};
 use serde::Serialize;
 
 use crate::line::{Gap, Header, Line, Position, RowLine};
@@ -58,6 +58,8 @@ pub struct Report {
     pub rows: u64,
     /// The number of rows that were read more than once.
     pub duplicates: u64,
+    /// The cursor after which the first batch begins.
+    pub start: Option<Position>,
     /// The cursor and time in milliseconds of the first row.
     pub first: Option<(Position, u64)>,
     /// The cursor and time of the last row.
@@ -119,6 +121,11 @@ pub struct Verifier {
 impl Verifier {
     /// Reads the text of one file.
     pub fn add_file(&mut self, name: &str, text: &str) {
+        self.add_file_with(name, text, &mut |_, _| ());
+    }
+
+    /// Also passes each row that matches its hash to `on_row`, with the id of its cluster.
+    pub(crate) fn add_file_with(&mut self, name: &str, text: &str, on_row: &mut dyn FnMut(&str, Row)) {
         let file = self.files.len();
         self.files.push(name.to_owned());
         let (mut first_error, mut errors) = (None, 0);
@@ -126,7 +133,7 @@ impl Verifier {
             // Files that were joined have a byte order mark in the middle.
             let text = text.trim_matches(|one: char| one.is_whitespace() || one == '\u{feff}');
             match serde_json::from_str(text) {
-                Ok(line) => self.add_line(line, (file, number)),
+                Ok(line) => self.add_line(line, (file, number), on_row),
                 Err(_) if text.is_empty() => {}
                 Err(error) => {
                     first_error.get_or_insert((number, error));
@@ -154,9 +161,9 @@ impl Verifier {
         self.clusters.entry(cluster.to_owned()).or_insert_with(new)
     }
 
-    fn add_line(&mut self, line: Line, place: Place) {
+    fn add_line(&mut self, line: Line, place: Place, on_row: &mut dyn FnMut(&str, Row)) {
         match line {
-            Line::Row(row) => self.add_row(row, place),
+            Line::Row(row) => self.add_row(row, place, on_row),
             Line::Gap(gap) => {
                 let gaps = &mut self.lines_of(&gap.cluster, place).gaps;
                 gaps.entry((gap.export, gap.batch)).or_default().push(gap);
@@ -179,7 +186,7 @@ impl Verifier {
         }
     }
 
-    fn add_row(&mut self, row: RowLine, place: Place) {
+    fn add_row(&mut self, row: RowLine, place: Place, on_row: &mut dyn FnMut(&str, Row)) {
         let class = self.classes.iter().position(|name| *name == row.class);
         let class = class.unwrap_or_else(|| {
             self.classes.push(row.class.clone());
@@ -188,8 +195,12 @@ impl Verifier {
         let lines = self.lines_of(&row.cluster, place);
         let (cursor, prev_hash, hash) = (row.cursor, row.prev_hash.0, row.hash.0);
         lines.exports.extend(row.sets_export().then_some(cursor));
-        let at_ms = row.checked_time();
-        if at_ms.is_none() {
+        let cluster = row.cluster.clone();
+        let checked = row.checked();
+        let at_ms = checked.as_ref().map(|row| row.at_ms);
+        if let Some(row) = checked {
+            on_row(&cluster, row);
+        } else {
             let message = format!("row {cursor} was altered: its contents do not match its hash");
             lines.altered.push((place, message));
         }
@@ -310,6 +321,7 @@ impl<'a> Check<'a> {
             (self.report.last, self.report.head) = (Some((*cursor, link.at_ms)), Some(link.hash));
         }
         self.report.batches = headers.len() as u64;
+        self.report.start = Some(first.after);
         if first.after == Position::default() && first.export == last.export {
             let audit = Class::ALL.into_iter().filter(|class| *class != Class::Routine);
             let head = |class: Class| self.chains.get(&(last.export, class.as_str())).copied();

@@ -1,6 +1,8 @@
 //! Exports random journals that are trimmed on the way, then damages the files, and checks what the verifier reports.
 #![allow(clippy::unwrap_used)]
 
+mod later;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use palyra_audit::{Kind, Position, Report, Selection, Verifier, next_batch, render};

@@ -70,6 +70,9 @@ pub struct Target {
     pub operator: Option<String>,
     /// Whether to keep rejecting certificates that the restored state does not know.
     pub no_readmit: bool,
+    /// Whether to admit only the new admin, and start no work, until the cluster is opened.
+    #[serde(default)]
+    pub hold: bool,
     /// Whether to set log time back, if it is ahead of this machine's clock.
     #[serde(default)]
     pub reset_time: bool,
@@ -114,6 +117,9 @@ pub struct Restored {
     pub former_endpoints: Vec<String>,
     /// The name of the new admin.
     pub operator: String,
+    /// Whether the new cluster is held.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub held: bool,
     /// The new admin's credential. Empty after a dry run.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub credential: String,

@@ -16,6 +16,7 @@ pub(crate) mod cluster {
     pub(crate) mod bootstrap;
     pub(crate) mod debug;
     pub(crate) mod defects;
+    mod hold;
     pub(crate) mod join;
     pub(crate) mod other_cluster;
     pub(crate) mod peers;

@@ -165,6 +165,7 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::backup_export("backup.export")]
 #[bench::backup_record("backup.record")]
 #[bench::backup_readmit("backup.readmit")]
+#[bench::backup_open("backup.open")]
 #[bench::schedules_set("schedules.set")]
 #[bench::schedules_pause("schedules.pause")]
 #[bench::schedules_resume("schedules.resume")]

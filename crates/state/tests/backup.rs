@@ -219,7 +219,7 @@ fn root_ca_rotation_waits_for_an_operator_readmitted_after_a_restore() {
     restore(&mut world, true);
     world.accept(Actor::System, by_unknown_authority(of_operator("root"), (5, 1)));
     world.accept(admin.clone(), commands::begin_root("2"));
-    assert!(caveats(&world.state, false)[0].contains("both roots are trusted again"));
+    assert!(caveats(&world.state, false, false)[0].contains("both roots are trusted again"));
     play(&mut world, &["r2 ca.replica_ready replica=2 step=2"]);
     world.accept(admin.clone(), commands::advance_root(ca::Phase::Distribute));
     play(
@@ -324,7 +324,7 @@ fn restore_invalidates_jobs_and_tokens_that_may_have_been_used_since_the_backup(
         world.accept(root.clone(), start);
     }
 
-    let caveats = palyra_state::backup::caveats(&world.state, true).join("\n");
+    let caveats = palyra_state::backup::caveats(&world.state, true, false).join("\n");
     assert!(caveats.contains("wait for offline nodes (1)"), "{caveats}");
     restore(&mut world, true);
     let [pay, read, waiting, unstarted] = ["pay", "read", "waiting", "unstarted"].map(|name| world.id(name));

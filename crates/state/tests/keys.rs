@@ -382,3 +382,19 @@ fn ephemeral_device_is_kept_for_a_day_after_a_jump_of_log_time() {
     sweep(&mut world);
     assert!(device(&mut world, "away").is_none());
 }
+
+#[test]
+fn time_in_which_the_cluster_was_held_does_not_count_against_an_ephemeral_device() {
+    let mut world = with_key(|key| key.ephemeral_ms = HOUR);
+    enrols(&mut world, "waits");
+    kit::backup::restore_held(&mut world);
+    let is_present_after = |world: &mut World, wait| {
+        world.advance(wait);
+        sweep(world);
+        device(world, "waits").is_some()
+    };
+    assert!(is_present_after(&mut world, 3 * HOUR));
+    world.accept(operator("restored"), palyra_state::backup::Open::default());
+    assert!(is_present_after(&mut world, HOUR - 1));
+    assert!(!is_present_after(&mut world, 1));
+}

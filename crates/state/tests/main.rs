@@ -24,6 +24,7 @@ mod fields;
 mod golden;
 mod grants;
 mod history;
+mod hold;
 mod isolation;
 mod journal;
 mod keys;

@@ -333,7 +333,7 @@ fn message_ids_are_not_reused_by_a_namesake_or_after_a_restore() {
     assert!(first != second && id(&world) != second && id(&world) != first);
     assert_eq!((ops(&world).state(), unsent(&world)), (State::Active, vec![1]));
     assert!(
-        palyra_state::backup::caveats(&world.state, false)
+        palyra_state::backup::caveats(&world.state, false, false)
             .concat()
             .contains("ops")
     );

@@ -133,6 +133,8 @@ features! {
     SpareAuthorities = 7,
     /// Nodes with a failing or stopped bundle are indexed and journaled, and a result may have a service's output.
     BundleHealth = 7,
+    /// A restored cluster can be held until its new admin opens it.
+    Hold = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

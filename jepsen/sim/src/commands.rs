@@ -130,6 +130,7 @@ pub(crate) fn restore(papers: &Papers) -> palyra_state::backup::Restore {
         correction: None,
         extended_roots: Vec::new(),
         readmits: true,
+        holds: false,
     }
 }
 

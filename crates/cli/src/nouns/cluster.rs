@@ -3,6 +3,7 @@
 pub(crate) mod fleet;
 pub(crate) mod init;
 mod join_tokens;
+mod open;
 pub(crate) mod quorum;
 mod replace;
 mod status;
@@ -38,6 +39,14 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra cluster recover r1\n  palyra cluster recover r1 --data-dir r1-new"
     )]
     Recover(crate::nouns::backup::recover::Recover),
+    /// End the hold of a restored cluster. With an audit export, first repeat the revocations made after the backup
+    #[command(
+        after_help = "Example:\n  palyra cluster open --audit-export audit --dry-run\n  \
+                      palyra cluster open --audit-export audit\n\n\
+                      Exits with 12, and leaves the cluster held, if a revocation fails, the export is incomplete, or \
+                      it has changes that you must review."
+    )]
+    Open(open::Args),
     /// List replicas
     #[command(visible_alias = "list", after_help = "Example:\n  palyra cluster ls -o wide")]
     Ls,
@@ -156,6 +165,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::RemoveReplica { replica, force } => {
             remove_replica(global, &session.client, &replica, force).await?
         }
+        Verb::Open(args) => open::run(global, &session.client, &args).await?,
         Verb::Replace(args) => replace::run(global, &session.client, &args).await?,
         Verb::Upgrade(upgrade::Verb::Status) => upgrade::status(global, &session).await?,
         Verb::Snapshot => {

@@ -1,6 +1,6 @@
 //! `palyra journal`: reads and verifies the journal, the record of every accepted action.
 
-mod export;
+pub(crate) mod export;
 mod filter;
 pub(crate) mod retention;
 pub(crate) mod search;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palyra_platform as platform;
-use palyra_state::{Actor, Command, Reply};
+use palyra_state::{Actor, Command, Reply, backup};
 
 use super::Control;
 use crate::base::error::Error;
@@ -25,6 +25,17 @@ impl Control {
     /// Whether this replica is the leader and in contact with a quorum. Only then may a loop act on its local view.
     pub(crate) fn acts_as_leader(&self) -> bool {
         self.replica().leads() && self.check_fresh().is_ok()
+    }
+
+    /// Whether this cluster was restored with a hold, and has not been opened.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.replica().look(|state| backup::hold(state).is_some())
+    }
+
+    /// Like [`Control::acts_as_leader`], for a loop that starts work or reaches outside the cluster.
+    pub(crate) fn runs_work(&self) -> bool {
+        self.acts_as_leader() && !self.is_held()
     }
 
     /// Proposes a command as the system, waits until it is applied here, and returns how many records it changed.

@@ -196,9 +196,9 @@ impl Handle {
         self.0.replica_id()
     }
 
-    /// Whether this replica is the leader and in contact with a quorum.
+    /// Whether this replica is the leader and in contact with a quorum, and the cluster is not held.
     pub(crate) fn acts_as_leader(&self) -> bool {
-        self.0.acts_as_leader()
+        self.0.runs_work()
     }
 
     /// Returns the access policy of `view`. It may parse the policy, so it may block.

@@ -92,7 +92,7 @@ impl Control {
         let (news, mut stopping) = (&self.rollouts().news, self.stopping());
         let mut leading: Option<Leading> = None;
         while !self.is_stopping() {
-            let pause = if self.acts_as_leader() {
+            let pause = if self.runs_work() {
                 let term = self.replica().status().term;
                 leading.take_if(|leading| leading.term != term);
                 let leading = leading.get_or_insert_with(|| Leading::new(term));

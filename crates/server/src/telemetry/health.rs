@@ -98,6 +98,11 @@ fn sample(
     figures.extend(worker_figures(control, replica));
     figures.extend(crate::services::backup::gauges(control, replica).map(gauge));
     figures.push(gauge((
+        "cluster_held",
+        "1 if the cluster was restored with a hold, and has not been opened.",
+        u64::from(control.is_held()),
+    )));
+    figures.push(gauge((
         "schedules_overdue",
         "Schedules whose next occurrence is more than a minute late.",
         control.overdue_schedules().len() as u64,

@@ -2,13 +2,16 @@
 //!
 //! This module never touches files. Invariant: the newest recorded backup is never replaced by an older one.
 
+mod hold;
 mod readmit;
 mod restore;
 mod rules;
 
+pub use hold::{Hold, Open, check_open, check_open_to, hold};
+pub(crate) use hold::{check_removal, pass_hold};
 pub(crate) use readmit::revoke_lost;
 pub use readmit::{Issuer, Readmit, may_readmit, must_renew, readmission};
-pub use restore::{Restoration, Restore, caveats, cluster_id, restoration, restore};
+pub use restore::{Restoration, Restore, caveats, cluster_id, restoration, restore, will_hold};
 pub(crate) use rules::{apply, make_due, on_kek_exported, on_rekey};
 
 use bytes::Bytes;

@@ -419,11 +419,16 @@ pub fn next_feature_level(r: &dyn Read) -> Option<u32> {
     (common > has).then_some(common)
 }
 
-/// The feature level of a cluster that is restored from a state at `level`. A restore writes records of level 6. The
-/// new replica announces any higher level when it starts, unless its level is pinned.
+/// The feature level of a cluster that is restored from a state at `level`. A restore writes records of level 6, and
+/// a hold needs level 7. The new replica announces any higher level when it starts, unless its level is pinned.
 #[must_use]
-pub fn restored_level(level: u32) -> u32 {
-    level.max(Feature::Deployments.level())
+pub fn restored_level(level: u32, is_held: bool) -> u32 {
+    let needed = if is_held {
+        Feature::Hold
+    } else {
+        Feature::Deployments
+    };
+    level.max(needed.level())
 }
 
 /// The replica with this id.

@@ -334,6 +334,7 @@ commands! {
             crate::backup::Step::is_valid(command.failed_step);
         4 Readmit(command) "backup.readmit" 4 Never, Need::Replica,
             crate::identity::CertificateKind::is_valid(command.kind);
+        5 Open(_) "backup.open" 7 Always, Need::Role(Role::Admin), NO_ENUMS;
     }
     24 Schedules schedules {
         1 Set(command) "schedules.set" 4 Always, Need::Role(Role::Operator), command.spec.is_known();

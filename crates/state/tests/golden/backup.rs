@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palyra_state::backup::{Backups, Issuer, Record, Restoration, Schedule, Step};
+use palyra_state::backup::{Backups, Hold, Issuer, Record, Restoration, Schedule, Step};
 use palyra_state::{Actor, Envelope};
 
 use super::records::{add, id, text};
@@ -55,7 +55,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
             }],
             admins: vec![text("restored")],
             revoked: vec![fingerprint("lost")],
-            last_index: 0,
+            ..Restoration::default()
         },
     );
     let lost = Restoration {
@@ -63,7 +63,17 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         ..Restoration::default()
     };
     add(all, "restoration.last_index", &lost);
-    for name in backup::COMMANDS {
+    let held = Restoration {
+        hold: Some(Hold {
+            admin: text("restored"),
+            former_cluster_id: id(1),
+            last_index: 2,
+        }),
+        opened_at: 3,
+        ..Restoration::default()
+    };
+    add(all, "restoration.hold", &held);
+    for name in backup::COMMANDS.into_iter().chain(["backup.open"]) {
         let command = backup::command(&mut World::new(), name, "n1");
         all.insert(
             format!("command.{name}"),

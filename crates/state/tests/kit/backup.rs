@@ -1,6 +1,6 @@
 //! Test helpers for backup commands and restores.
 
-use palyra_state::backup::{self, Backup, Export, Readmit, Record, Restore, Schedule, SetSchedule};
+use palyra_state::backup::{self, Backup, Export, Open, Readmit, Record, Restore, Schedule, SetSchedule};
 use palyra_state::identity::{CertificateKind, NewCertificate};
 use palyra_state::{Actor, Command, Position, cluster, invariants};
 
@@ -15,6 +15,14 @@ pub const COMMANDS: [&str; 4] = [
 
 /// Restores the world's state. The new admin is named `restored`, with a numeric suffix after the first restore.
 pub fn restore(world: &mut World, readmits: bool) {
+    restore_with(world, readmits, false);
+}
+
+pub fn restore_held(world: &mut World) {
+    restore_with(world, true, true);
+}
+
+fn restore_with(world: &mut World, readmits: bool, holds: bool) {
     let authority = cluster::cluster(&world.state).unwrap().next_replica_id;
     let admin =
         backup::restoration(&world.state).map_or("restored".to_owned(), |_| format!("restored-{authority}"));
@@ -36,6 +44,7 @@ pub fn restore(world: &mut World, readmits: bool) {
         correction: None,
         extended_roots: Vec::new(),
         readmits,
+        holds,
     };
     let last = Position {
         term: 1,
@@ -111,6 +120,10 @@ pub fn command(world: &mut World, name: &str, device: &str) -> Command {
         "backup.export" => Export {}.into(),
         "backup.record" => stored(1, 4).into(),
         "backup.readmit" => readmit(world, device, "lost").into(),
+        "backup.open" => Open {
+            reason: "checked".to_owned(),
+        }
+        .into(),
         _ => panic!("no such command: {name}"),
     }
 }

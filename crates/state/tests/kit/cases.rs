@@ -45,6 +45,8 @@ pub(crate) fn case(mut world: World, name: &str) -> Case {
             world = World::new();
         } else if *line == "given a restore" {
             crate::kit::backup::restore(&mut world, true);
+        } else if *line == "given a held restore" {
+            crate::kit::backup::restore_held(&mut world);
         } else if let Some(made) = line.strip_prefix("given ") {
             runs_script::given(&mut world, made);
         } else if let Some(step) = line.strip_prefix('+') {

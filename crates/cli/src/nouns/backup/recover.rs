@@ -40,14 +40,13 @@ pub(crate) fn run(global: &Global, recover: &Recover) -> Result {
             .map_err(|error| Failure::file("find", dir, &error))
     });
     let survey: Survey = offline::ask(&Request::Survey(folders.collect::<Result<_>>()?))?;
+    let text = survey_text(&survey, target.hold);
     if target.data_dir.is_none() {
         let next = "Nothing was written. To recover, repeat with --data-dir DIR and without --dry-run.";
-        return global
-            .out()
-            .plain(&survey, &format!("{}\n{next}\n", survey_text(&survey)));
+        return global.out().plain(&survey, &format!("{text}\n{next}\n"));
     }
     if global.output.is_table() {
-        global.out().plain(&survey, &(survey_text(&survey) + "\n"))?;
+        global.out().plain(&survey, &(text + "\n"))?;
     }
     let lost = loss(&survey);
     if !recover.yes {
@@ -70,7 +69,7 @@ fn loss(survey: &Survey) -> String {
     }
 }
 
-fn survey_text(survey: &Survey) -> String {
+fn survey_text(survey: &Survey, is_held: bool) -> String {
     let columns = [
         "REPLICA",
         "TERM",
@@ -115,7 +114,7 @@ fn survey_text(survey: &Survey) -> String {
     lines.push(("lost", loss(survey)));
     lines.push(("ended", ENDED.to_owned()));
     let level = usable.first().and_then(|best| {
-        let restored = palyra_state::cluster::restored_level(best.feature_level);
+        let restored = palyra_state::cluster::restored_level(best.feature_level, is_held);
         level_note(best.feature_level, restored, palyra_types::limits::FEATURE_LEVEL)
     });
     lines.extend(level.map(|note| ("note", note)));

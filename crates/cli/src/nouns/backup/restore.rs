@@ -63,6 +63,9 @@ pub(crate) struct NewCluster {
     /// Reject certificates that the restored state does not know, such as those renewed after the backup
     #[arg(long)]
     no_readmit: bool,
+    /// Admit only the new admin, and run no schedule, job, backup or receiver, until `palyra cluster open`
+    #[arg(long)]
+    hold: bool,
     /// Confirm that this machine's clock is right, and set the cluster's log time back if it is ahead
     #[arg(long)]
     reset_time: bool,
@@ -117,6 +120,7 @@ impl NewCluster {
             base_port: self.base_port,
             operator: self.operator.clone(),
             no_readmit: self.no_readmit,
+            hold: self.hold,
             reset_time: self.reset_time,
             kek_command: None,
         })
@@ -156,6 +160,13 @@ pub(super) fn report(
             format!("{} at {}", restored.replica, restored.endpoint),
         ),
     ];
+    if restored.held {
+        let hold = format!(
+            "only {} is admitted, and nothing runs, until: palyra cluster open",
+            restored.operator
+        );
+        lines.push(("held", hold));
+    }
     lines.extend(restored.notes.iter().map(|note| ("note", note.clone())));
     let mut item = json!(restored);
     item["dry_run"] = target.data_dir.is_none().into();
@@ -196,8 +207,11 @@ pub(super) fn report(
         ("current", format!("{current}{effect}")),
         ("note", cleanup + &option),
     ]);
-    let next =
+    let mut next =
         format!("Next:\n  palyrad run --config {config}\n  palyra cluster join-token --name NAME{option}\n");
+    if restored.held {
+        next += &format!("  palyra cluster open --audit-export DIR{option}\n");
+    }
     (item["context"], item["config"], item["current_context"]) =
         (context.into(), config.into(), current.into());
     global.out().plain(&item, &format!("{}\n{next}", facts(&lines)))

@@ -69,16 +69,23 @@ fn read(path: &Path) -> Result<String> {
     })
 }
 
-pub(super) fn verify(out: Out, options: Export) -> Result {
-    let (mut files, mut verifier) = (Vec::new(), Verifier::default());
-    for path in &options.paths {
+/// Passes the name and the text of each file of an export to `add`, and returns the number of files.
+pub(crate) fn read_all(paths: &[PathBuf], mut add: impl FnMut(&str, &str)) -> Result<usize> {
+    let mut files = Vec::new();
+    for path in paths {
         collect(path, &mut files)?;
     }
     files.sort();
     files.dedup();
     for file in &files {
-        verifier.add_file(&file.display().to_string(), &read(file)?);
+        add(&file.display().to_string(), &read(file)?);
     }
+    Ok(files.len())
+}
+
+pub(super) fn verify(out: Out, options: Export) -> Result {
+    let mut verifier = Verifier::default();
+    let files = read_all(&options.paths, |name, text| verifier.add_file(name, text))?;
     let report = verifier.finish(&Selection {
         cluster: options.cluster.map(|id| id.trim().to_owned()),
         after: options
@@ -88,10 +95,7 @@ pub(super) fn verify(out: Out, options: Export) -> Result {
     if report.batches == 0 && report.findings.is_empty() {
         return Err(Failure::local(
             Class::NotFound,
-            format!(
-                "found no batch of an audit export to verify (files read: {})",
-                files.len()
-            ),
+            format!("found no batch of an audit export to verify (files read: {files})"),
             "check the paths, --after and --cluster; `palyra notify ls` shows whether the export delivers",
         ));
     }
@@ -100,7 +104,7 @@ pub(super) fn verify(out: Out, options: Export) -> Result {
     let view = json!({
         "intact": report.findings.is_empty(),
         "cluster": report.cluster,
-        "files": files.len(),
+        "files": files,
         "batches": report.batches,
         "rows": report.rows,
         "duplicates": report.duplicates,

@@ -149,6 +149,7 @@ impl Control {
         Ok(wire::GetBackupsResponse {
             status: Some(self.backup_status(&view)),
             read: Some(read),
+            hold: super::hold::describe(&view),
         })
     }
 

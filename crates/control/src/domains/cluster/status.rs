@@ -96,6 +96,7 @@ impl Control {
                     &view,
                     self.now_ms(&view),
                 ))
+                .chain(super::hold::warning(&view))
                 .chain(self.kek_warning(&view))
                 .chain(self.schedule_warnings())
                 .chain(work.warnings)

@@ -11,7 +11,7 @@ use palyra_platform as platform;
 use palyra_state::access::{self, OperatorStatus, Role};
 use palyra_state::identity::{self, Certificate, CertificateKind, CertificateStatus, DeviceStatus};
 use palyra_state::teams::{self, Restriction};
-use palyra_state::{Code, Fingerprint, Id, Read, Reject};
+use palyra_state::{Code, Fingerprint, Id, Read, Reject, backup};
 
 use crate::base::caller::{Access, Caller, ForTeams};
 use crate::base::convert::millis;
@@ -149,6 +149,7 @@ impl Control {
     }
 
     fn operator_in(&self, state: &dyn Read, peer: &PeerIdentity, needed: Role) -> Result<Caller, Error> {
+        backup::check_open_to(state, peer.id.id())?;
         let shown = fingerprint(peer);
         if access::is_token_key(shown) {
             access::check_token(state, shown, peer.id.id(), self.now_ms(state))?;
@@ -176,6 +177,7 @@ impl Control {
 
     fn node_of(&self, peer: &PeerIdentity, view: &dyn Read) -> Result<Id, Error> {
         let view = view.whole();
+        backup::check_open(view)?;
         let certificate = self.certificate_of(peer, CertificateRole::Node, view)?;
         let device_id = Id::parse(&certificate.subject)
             .ok_or_else(|| Error::Internal(format!("certificate of device {:?}", certificate.subject)))?;
@@ -291,13 +293,14 @@ impl Control {
 }
 
 /// Maps an admission error to the reason for closing a connection or session. An expired or not yet valid certificate
-/// does not count as revoked, because its holder may reconnect with another.
+/// does not count as revoked, because its holder may reconnect with another. Nor does the hold of a restored cluster.
 pub(crate) fn end_of(refused: &Error) -> End {
     match refused {
         Error::Rejected(reject) if matches!(reject.kind(), Code::CertificateExpired | Code::TokenExpired) => {
             End::Expired
         }
         Error::Rejected(reject) if reject.kind() == Code::CertificateSuperseded => End::Replaced,
+        Error::Rejected(reject) if reject.kind() == Code::ClusterHeld => End::Lost,
         Error::Refused(Refusal::NotYetValid { .. }) => End::Expired,
         _ => End::Revoked,
     }

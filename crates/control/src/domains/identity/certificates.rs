@@ -179,6 +179,8 @@ impl Control {
     /// closed recovery window, or a suspected clone.
     pub async fn recover(&self, source: &EnrolSource, request: RecoverRequest) -> Result<Renewed, Error> {
         self.check_fresh()?;
+        self.replica()
+            .look(|state| palyra_state::backup::check_open(state))?;
         let device_id = parse_exact_id("device_id", &request.device_id)?;
         let shown = exactly_32("certificate_sha256", &request.certificate_sha256)?;
         let node_nonce = exactly_32("node_nonce", &request.node_nonce)?;

@@ -37,7 +37,7 @@ impl Control {
             if measured.is_none_or(|at| at.elapsed() > MEASURE) {
                 measured = self.measure_wall_time().await.ok().map(|_| platform::now());
             }
-            if measured.is_none() || !self.acts_as_leader() {
+            if measured.is_none() || !self.runs_work() {
                 continue;
             }
             let term = self.replica().status().term;

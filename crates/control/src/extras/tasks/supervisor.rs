@@ -32,9 +32,7 @@ impl Control {
         let (mut drivers, mut leading) = (BTreeMap::<_, Driver>::new(), None);
         while !self.is_draining() {
             platform::sleep(LOOK).await;
-            leading = self
-                .acts_as_leader()
-                .then(|| leading.unwrap_or_else(platform::now));
+            leading = self.runs_work().then(|| leading.unwrap_or_else(platform::now));
             let mut open = self.replica().look(tasks::open_tasks);
             drivers.retain(|id, driver| open.iter().any(|it| (it.id, it.epoch) == (*id, driver.epoch)));
             if self.check_fresh().is_err() {

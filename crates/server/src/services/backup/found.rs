@@ -67,7 +67,7 @@ impl Founded {
         let mut report = report_of(&view, identity, target);
         let text = config_text(&born, identity, target, former, &mut report.notes)?;
         let config = Config::parse(&text, Path::new(layout::CONFIG))?;
-        let level = palyra_state::cluster::restored_level(born.feature_level);
+        let level = palyra_state::cluster::restored_level(born.feature_level, report.held);
         let own = palyra_state::limits::FEATURE_LEVEL;
         report.notes.extend(level_note(born.feature_level, level, own));
         report.notes.extend(former.and_then(|dir| kek_note(&config, dir)));
@@ -101,6 +101,7 @@ impl Founded {
             operator_name: report.operator.clone(),
             operator_certificate: issued.operator,
             readmits: !target.no_readmit,
+            holds: target.hold,
             correction: repairs.correction,
             extended_roots: repairs.extended_roots,
         };
@@ -154,7 +155,9 @@ fn report_of(view: &View, identity: Identity, target: &Target) -> Restored {
     let members = cluster::replicas(view)
         .into_iter()
         .filter(cluster::Replica::is_member);
+    let held = backup::will_hold(view, target.hold);
     Restored {
+        held,
         cluster_id: identity.cluster_id.to_string(),
         former_cluster_id: backup::cluster_id(view).unwrap_or_default().to_string(),
         last_index: view.index(),
@@ -165,7 +168,7 @@ fn report_of(view: &View, identity: Identity, target: &Target) -> Restored {
         operator: names
             .find(|name| access::operator(view, name).is_none())
             .unwrap_or_default(),
-        notes: backup::caveats(view, !target.no_readmit),
+        notes: backup::caveats(view, !target.no_readmit, held),
         ..Restored::default()
     }
 }

@@ -59,7 +59,7 @@ pub(super) async fn find_change(
     let schedule = known.schedule.as_ref().filter(|schedule| schedule.keep != 0)?;
     let was_lost = known.failure == LOST;
     let is_between_runs = (was_lost || known.failure.is_empty()) && replica.log_ms() < known.next_at()?;
-    if !is_between_runs || (schedule.bucket().is_some() && !replica.leads()) {
+    if !is_between_runs || control.is_held() || (schedule.bucket().is_some() && !replica.leads()) {
         return None;
     }
     let newest = known.newest.as_ref()?;

@@ -93,7 +93,8 @@ impl Runner {
 
     /// If work is due, returns the backup state and the unfinished backup to retry (`None` if a new backup is due).
     fn due(&self, now: u64) -> Option<(Backups, Option<Unfinished>)> {
-        let known = self.replica.leads().then(|| self.known())?;
+        // A held cluster may be a drill, which must not prune the backups of the real one.
+        let known = (self.replica.leads() && !self.control.is_held()).then(|| self.known())?;
         let run = (known.revision, known.scheduled_at);
         let Some(unfinished) = self.unfinished.as_ref().filter(|it| it.run == run) else {
             return (known.next_at()? <= now).then_some((known, None));

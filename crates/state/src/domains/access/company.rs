@@ -85,6 +85,7 @@ pub fn company_operator(r: &dyn Read, person: &CompanyIdentity) -> Result<Option
 }
 
 pub(super) fn sign_in(txn: &mut Txn<'_>, command: &CompanySignIn) -> Result<Reply, Reject> {
+    crate::backup::check_open(txn)?;
     let person = &command.identity;
     check::filled("the issuer", &person.issuer, limits::REASON_MAX)?;
     check::filled("the subject", &person.subject, limits::REASON_MAX)?;

@@ -78,6 +78,7 @@ fn recover(txn: &mut Txn<'_>, command: &RecoverAdmin) -> Result<Reply, Reject> {
     check::filled("who asks", &command.asked_by, limits::REASON_MAX)?;
     check_new(txn, name, Admission::Recovery)?;
     admit(txn, name, Role::Admin, &command.certificate)?;
+    crate::backup::pass_hold(txn, name);
     txn.emit(
         "access.admin_recovered",
         name,
@@ -143,6 +144,7 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> 
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let name = command.name.as_str();
     let mut operator = active(txn, name)?;
+    crate::backup::check_removal(txn, name)?;
     if is_last_admin(txn, name, txn.now) {
         return Err(Reject::new(Code::LastAdmin, [&name]));
     }

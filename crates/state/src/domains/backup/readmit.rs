@@ -100,7 +100,7 @@ fn may_have_issued(r: &dyn Read, restored: &Restoration, command: &Readmit) -> b
 /// Whether an unknown certificate qualifies as one that was lost in a restore.
 #[must_use]
 pub fn may_readmit(r: &dyn Read, command: &Readmit, now: u64) -> bool {
-    let Some(restored) = readmission(r, now) else {
+    let Some(restored) = readmission(r, now).filter(|restored| restored.hold.is_none()) else {
         return false;
     };
     let (shown, subject) = (&command.certificate, command.subject.as_str());

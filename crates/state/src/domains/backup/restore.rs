@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::{Backup, Backups, Issuer, backups, readmission};
+use super::{Backup, Backups, Hold, Issuer, backups, hold, readmission};
 use crate::access::Role;
 use crate::actor::Actor;
 use crate::apply::{Applied, Position, state_hash};
@@ -67,9 +67,25 @@ pub struct Restoration {
     /// The last log index of the restored state; 0 below feature level 6.
     #[prost(uint64, tag = "10")]
     pub last_index: u64,
+    /// Set while the cluster is held. From feature level 7.
+    #[prost(message, optional, tag = "11")]
+    pub hold: Option<Hold>,
+    /// When the hold ended; 0 if it has not, or if there was none. From feature level 7.
+    #[prost(uint64, tag = "12")]
+    pub opened_at: u64,
 }
 
 impl Restoration {
+    /// Since when nodes can connect. That is `now` while the cluster is held.
+    #[must_use]
+    pub fn serves_nodes_since(&self, now: u64) -> u64 {
+        if self.hold.is_some() {
+            now
+        } else {
+            self.at.max(self.opened_at)
+        }
+    }
+
     /// Whether the entry with this log index was lost with the old cluster.
     #[must_use]
     pub fn has_lost(&self, index: u64) -> bool {
@@ -100,6 +116,8 @@ pub struct Restore {
     pub operator_certificate: NewCertificate,
     /// Whether to readmit certificates that were issued after the backup.
     pub readmits: bool,
+    /// Whether the new cluster gets a [`Hold`]. See [`will_hold`].
+    pub holds: bool,
     /// Sets log time back, if it is ahead of the time of the restore.
     pub correction: Option<Correction>,
     /// New certificates for the trusted roots that have expired.
@@ -118,6 +136,12 @@ pub fn cluster_id(r: &dyn Read) -> Option<Id> {
     restoration(r)
         .map(|restored| restored.cluster_id)
         .or_else(|| Some(cluster::cluster(r)?.cluster_id))
+}
+
+/// Whether a restore of this state is held: if that is `asked` for, or if the state is held already.
+#[must_use]
+pub fn will_hold(r: &dyn Read, asked: bool) -> bool {
+    asked || hold(r).is_some()
 }
 
 /// Computes the change that turns a state ending at `last` into a new cluster, and the change's log position.
@@ -160,7 +184,7 @@ pub fn restore(
         ca::extend_root(&mut txn, root)?;
     }
     let born = cluster_of(&txn)?;
-    let restored = record(&mut txn, restore, born.next_replica_id, last.index);
+    let restored = record(&mut txn, restore, &born, last.index);
     cluster::refound(&mut txn, born, restore)?;
     renew_trust(&mut txn, restore, age)?;
     end_single_uses(&mut txn)?;
@@ -203,7 +227,7 @@ pub fn restore(
 
 /// Warnings for the restore report, about what may have changed after the backup and what the restore stops.
 #[must_use]
-pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
+pub fn caveats(r: &dyn Read, readmits: bool, is_held: bool) -> Vec<String> {
     let roots = if ca::ca(r).phase() == ca::Phase::Idle {
         "if the root was rotated since, nodes and operators do not trust this cluster: use a newer backup"
     } else {
@@ -218,7 +242,7 @@ pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
             READMISSION / DAY
         ));
     }
-    if let Some(schedule) = backups(r).schedule {
+    if let Some(schedule) = backups(r).schedule.filter(|_| !is_held) {
         all.push(format!(
             "the new cluster writes backups to {} as soon as it starts; in a drill, run palyra backup schedule --off \
              in its context",
@@ -227,7 +251,7 @@ pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
     }
     let receivers = tables::RECEIVERS.list(r, (), usize::MAX).into_iter();
     let active = Vec::from_iter(receivers.filter(|it| it.is_active()).map(|it| it.name));
-    if !active.is_empty() {
+    if !active.is_empty() && !is_held {
         all.push(format!(
             "the new cluster sends messages to its receivers ({}) as soon as it starts; in a drill, run \
              palyra notify pause NAME in its context",
@@ -282,11 +306,23 @@ fn waiting_jobs(r: &dyn Read) -> Option<String> {
 }
 
 /// Stores the [`Restoration`]. Must be called while the old cluster's intermediate CAs are still marked active.
-fn record(txn: &mut Txn<'_>, restore: &Restore, first_replica: u64, last_index: u64) -> Restoration {
+fn record(txn: &mut Txn<'_>, restore: &Restore, born: &cluster::Cluster, last_index: u64) -> Restoration {
+    let admin = restore.operator_name.clone();
+    let hold = match hold(txn) {
+        // The revocations that the earlier hold was waiting for may still not have been repeated.
+        Some(earlier) => Some(Hold { admin, ..earlier }),
+        None => restore.holds.then(|| Hold {
+            admin,
+            former_cluster_id: cluster_id(txn).unwrap_or(born.cluster_id),
+            last_index,
+        }),
+    };
     let mut restored = Restoration {
         cluster_id: restore.cluster_id,
         at: txn.now,
-        first_replica,
+        first_replica: born.next_replica_id,
+        hold,
+        opened_at: 0,
         readmits_until: if restore.readmits {
             txn.now + READMISSION
         } else {

@@ -1,6 +1,6 @@
 //! Applies the backup commands.
 
-use super::{Action, Record, Schedule, SetSchedule, backups, readmit};
+use super::{Action, Record, Schedule, SetSchedule, backups, hold, readmit};
 use crate::limits::{self, BACKUP_TEXT_MAX};
 use crate::reject::Reject;
 use crate::reply::Reply;
@@ -13,6 +13,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::Export(_) => export(txn),
         Action::Record(command) => record(txn, command)?,
         Action::Readmit(command) => readmit::readmit(txn, command)?,
+        Action::Open(command) => hold::open(txn, command)?,
     }
     Ok(Reply::done())
 }

@@ -56,6 +56,7 @@ fn cluster(txn: &mut Txn<'_>, fix: Correction) {
     });
     txn.change_all(&t::RESTORATION, |it| {
         it.at = fix.time(it.at);
+        fix.fields([&mut it.opened_at]);
         it.readmits_until = fix.extendable_expiry(it.readmits_until);
     });
     txn.change_all(&t::JOURNAL_LEDGERS, |it: &mut journal::Ledger| {

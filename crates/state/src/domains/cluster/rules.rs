@@ -130,7 +130,7 @@ pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -
     }
     let id = born.next_replica_id;
     born.next_replica_id += 1;
-    let level = super::restored_level(born.feature_level);
+    let level = super::restored_level(born.feature_level, crate::backup::hold(txn).is_some());
     let before = std::mem::replace(&mut born.feature_level, level);
     txn.put(&tables::CLUSTER, (), &born);
     // `migrate` counts the shares of an older backup.

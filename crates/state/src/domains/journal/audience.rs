@@ -64,7 +64,7 @@ pub static AUDIENCES: LazyLock<Vec<Audience>> = LazyLock::new(|| {
 });
 
 /// The visibility rules of the core domains' journal actions, followed by those of the optional features.
-pub(super) fn all() -> impl Iterator<Item = &'static Audience> {
+pub fn all() -> impl Iterator<Item = &'static Audience> {
     CORE.iter().chain(EXTRAS.iter().flat_map(|extra| extra.audiences))
 }
 
@@ -113,6 +113,7 @@ const CORE: &[Audience] = &[
     operators("cluster.genesis", &[]),
     operators("cluster.join_token_minted", &[]),
     operators("cluster.join_token_revoked", &[]),
+    operators("cluster.opened", &[]),
     of("cluster.replica_admitted", Nodes::All, &["name"]),
     operators("cluster.replica_allocated", &["peer"]),
     operators("cluster.replica_certificate", &[]),

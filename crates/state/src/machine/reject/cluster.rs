@@ -54,4 +54,7 @@ refusals! {
     116 JoinTokenRevoked Denied:
         "join token {0} was revoked at {1@}",
         "create another with `palyra cluster join-token --name <name>`";
+    117 ClusterHeld Precondition:
+        "the cluster is held after a restore, and admits only the admin {0}",
+        "that admin repeats the revocations since the backup, and runs `palyra cluster open`";
 }

@@ -112,6 +112,6 @@ fn offline_since(txn: &Txn<'_>, device: &Device) -> u64 {
         NodeStatus::Offline => node.status_since,
         NodeStatus::Gone => node.last_seen_at,
     });
-    let restored_at = backup::restoration(txn).map_or(0, |restored| restored.at);
+    let restored_at = backup::restoration(txn).map_or(0, |restored| restored.serves_nodes_since(txn.now));
     since.max(device.paired_at).max(restored_at)
 }

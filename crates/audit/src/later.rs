@@ -1,0 +1,273 @@
+//! [`LaterRows`] reads the audit export of a lost cluster, and finds the [`LaterChanges`] that its backup lacks.
+//!
+//! The hashes of an export have no key, so whoever can write its files can invent rows. Invariants: an [`Ending`] only
+//! takes access away, and deletes no data; any other change that may have done so becomes a [`Review`], and so does an
+//! action that this release does not know.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palyra_state::Row;
+use palyra_state::journal::Class;
+use serde::Serialize;
+
+use crate::{Position, Selection, Verifier};
+
+/// The access that an [`Ending`] takes away.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+#[allow(missing_docs, reason = "the fields have the names of the calls' arguments")]
+pub enum Target {
+    /// A device was revoked.
+    Device { id: String, name: String },
+    /// An operator was removed.
+    Operator { name: String },
+    /// An operator's certificate was revoked.
+    Certificate { fingerprint: String },
+    /// An API token was revoked.
+    Token { operator: String, name: String },
+    /// A browser session was ended.
+    Session { operator: String, id: String },
+    /// An enrolment key was revoked, perhaps with its devices.
+    EnrolmentKey { name: String, with_devices: bool },
+    /// A schedule was paused or removed, and not resumed.
+    Schedule { name: String },
+    /// A receiver was paused or removed, and not resumed.
+    Receiver { name: String },
+}
+
+/// An access that ended after the backup, and that a restored cluster can end again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ending {
+    /// The access.
+    pub target: Target,
+    /// When it ended, in Unix milliseconds.
+    pub at_ms: u64,
+    /// Who ended it.
+    pub actor: String,
+}
+
+/// The changes of one kind that may have restricted an access, and that only a person can make again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Review {
+    /// The journal's action.
+    pub action: String,
+    /// The subjects of its rows.
+    pub subjects: BTreeSet<String>,
+    /// What to do.
+    pub next: &'static str,
+}
+
+/// What an export says about the time after a backup.
+#[derive(Clone, Debug, Default)]
+pub struct LaterChanges {
+    /// The endings, the oldest first.
+    pub endings: Vec<Ending>,
+    /// The other restrictions, by action.
+    pub reviews: Vec<Review>,
+    /// Why endings may be missing before `last_at_ms`.
+    pub problems: Vec<String>,
+    /// The time of the export's last row. Nothing is known about later endings.
+    pub last_at_ms: Option<u64>,
+}
+
+/// Collects the audit rows of one cluster after a log index.
+pub struct LaterRows {
+    cluster: String,
+    last_index: u64,
+    verifier: Verifier,
+    rows: BTreeMap<Position, Row>,
+    /// The ids of the clusters that were restored from this one.
+    successors: BTreeSet<String>,
+}
+
+/// What a row means for a restored cluster.
+enum Meaning {
+    Ends(Target),
+    /// It undoes an earlier pause.
+    Resumes(Target),
+    NeedsReview(&'static str),
+    /// It takes no access away, or the restore has ended that access already.
+    Harmless,
+}
+
+impl LaterRows {
+    /// Looks for the rows of the cluster with this id after `last_index`.
+    #[must_use]
+    pub fn new(cluster: &str, last_index: u64) -> LaterRows {
+        LaterRows {
+            cluster: cluster.to_owned(),
+            last_index,
+            verifier: Verifier::default(),
+            rows: BTreeMap::new(),
+            successors: BTreeSet::new(),
+        }
+    }
+
+    /// Reads the text of one file.
+    pub fn add_file(&mut self, name: &str, text: &str) {
+        self.verifier.add_file_with(name, text, &mut |cluster, row| {
+            if row.index <= self.last_index || Class::of(&row.action) != Class::Audit {
+                return;
+            }
+            if row.action == "cluster.restored" && row.detail("from") == self.cluster {
+                self.successors.insert(row.subject);
+            } else if cluster.eq_ignore_ascii_case(&self.cluster) {
+                self.rows.insert(row.cursor().into(), row);
+            }
+        });
+    }
+
+    /// Verifies the export, and sorts its rows. `restored_as` is the id of the cluster that asks.
+    #[must_use]
+    pub fn finish(&self, restored_as: &str) -> LaterChanges {
+        let mut changes = self.verify();
+        for other in self.successors.iter().filter(|id| *id != restored_as) {
+            changes.problems.push(format!(
+                "the lost cluster was also restored as {other}, whose revocations are not listed"
+            ));
+        }
+        let mut reviews = BTreeMap::<&str, Review>::new();
+        let mut ended = BTreeSet::new();
+        for row in self.rows.values() {
+            match meaning(row) {
+                Meaning::Ends(target) if ended.insert(target.clone()) => changes.endings.push(Ending {
+                    target,
+                    at_ms: row.at_ms,
+                    actor: row.actor.clone(),
+                }),
+                Meaning::Resumes(target) if ended.remove(&target) => {
+                    changes.endings.retain(|ending| ending.target != target);
+                }
+                Meaning::NeedsReview(next) => {
+                    let review = reviews.entry(&row.action).or_insert_with(|| Review {
+                        action: row.action.clone(),
+                        subjects: BTreeSet::new(),
+                        next,
+                    });
+                    review.subjects.insert(row.subject.clone());
+                }
+                Meaning::Ends(_) | Meaning::Resumes(_) | Meaning::Harmless => {}
+            }
+        }
+        changes.reviews = reviews.into_values().collect();
+        changes
+    }
+
+    /// Checks that the export has every row from the backup to its own end.
+    fn verify(&self) -> LaterChanges {
+        let backup = Position {
+            index: self.last_index,
+            ordinal: u32::MAX,
+        };
+        let report = self.verifier.finish(&Selection {
+            cluster: Some(self.cluster.clone()),
+            after: Some(backup),
+        });
+        let findings = report.findings.iter();
+        let mut problems = Vec::from_iter(
+            findings.map(|finding| format!("{}:{}: {}", finding.file, finding.line, finding.message)),
+        );
+        let complete_from = report.start.max(report.thinned_before.map(|(cursor, _)| cursor));
+        match complete_from {
+            None => problems.push(format!(
+                "the export has no batch of the cluster {} after the backup",
+                self.cluster
+            )),
+            Some(start) if start > backup => problems.push(format!(
+                "the export is complete only from row {start}, and the backup ends at index {}",
+                self.last_index
+            )),
+            Some(_) => {}
+        }
+        LaterChanges {
+            problems,
+            last_at_ms: report.last.map(|(_, at_ms)| at_ms),
+            ..LaterChanges::default()
+        }
+    }
+}
+
+/// The next step for an action that has no rule.
+const UNKNOWN_ACTION: &str = "this release does not know the action; read its rows in the export";
+
+fn meaning(row: &Row) -> Meaning {
+    let subject = row.subject.clone();
+    let detail = |name: &str| row.detail(name).to_owned();
+    Meaning::Ends(match row.action.as_str() {
+        "identity.device_revoked" | "identity.device_removed" => Target::Device {
+            id: subject,
+            name: detail("name"),
+        },
+        "access.operator_removed" => Target::Operator { name: subject },
+        "identity.operator_certificate_revoked" => Target::Certificate {
+            fingerprint: detail("fingerprint"),
+        },
+        "access.token_revoked" => Target::Token {
+            operator: subject,
+            name: detail("token"),
+        },
+        "access.session_revoked" => Target::Session {
+            operator: subject,
+            id: detail("session"),
+        },
+        "pairing.key_revoked" => Target::EnrolmentKey {
+            name: subject,
+            with_devices: row.detail("devices") != "0",
+        },
+        "schedule.paused" | "schedule.removed" => Target::Schedule { name: subject },
+        "receiver.paused" | "receiver.removed" => Target::Receiver { name: subject },
+        "schedule.resumed" => return Meaning::Resumes(Target::Schedule { name: subject }),
+        "receiver.resumed" => return Meaning::Resumes(Target::Receiver { name: subject }),
+        other => return meaning_of_other(other),
+    })
+}
+
+/// The meaning of an action that cannot be repeated from its row.
+fn meaning_of_other(action: &str) -> Meaning {
+    Meaning::NeedsReview(match action.split_once('.').unwrap_or((action, "")) {
+        ("access", "restricted") => "limit these operators again: palyra operator set NAME",
+        ("access", "role_changed") => "end their sessions and tokens, so that they sign in again",
+        ("access", "limit_set" | "limit_removed") => "set the present limits of these operators",
+        ("node", "labelled" | "joined_team" | "left_team") => {
+            "set the present labels and teams of these nodes, which decide who reaches them and their secrets"
+        }
+        ("node", "cordoned") => {
+            "cordon these nodes again, unless they were uncordoned: palyra node cordon NODE"
+        }
+        ("identity", "clone_suspected") => "revoke these devices, unless the suspicion was cleared",
+        ("secret", _) => "set the present values, and remove or destroy the same secrets: palyra secret ls",
+        ("policy", "set" | "removed")
+        | ("approval" | "identity", "policy_changed")
+        | ("egress" | "fleet", "policy_set") => "set the present policy",
+        ("egress", "proxy_removed") => "remove these egress proxies again",
+        ("worker", "quarantined") => "quarantine these workers again: palyra worker quarantine NAME",
+        ("ca", "rotation_begun" | "root_retired") => {
+            "the old root CA is trusted again; see: palyra ca status"
+        }
+        ("cluster", "replica_removed") => {
+            "these replicas could sign certificates; unless you trust their disks, restore with --no-readmit"
+        }
+        ("vault", "rekey_begun") => "the old key encrypts the secrets again; rotate it: palyra vault rekey",
+        ("backup", "schedule_set" | "schedule_removed") => "set the present schedule of backups",
+        ("bundle", "removed" | "owner_changed" | "teams_changed") => {
+            "remove or hand over these bundles again"
+        }
+        ("receiver" | "schedule", "set")
+        | ("receiver", "secret_rotated")
+        | ("deployment", "removed")
+        | ("budget" | "project" | "provider", _) => "set the present definitions, or apply your files",
+        ("memory", "forgotten" | "cleared") => "forget these items again",
+        ("blob", "removed" | "purged") => "remove these blobs again, before you copy any back",
+        ("access", "admin_recovered" | "operator_added" | "operator_forgotten" | "operator_restored")
+        | ("access", "session_opened" | "sign_in_created" | "token_created" | "work_stopped")
+        | ("approval" | "backup" | "blob" | "bundle" | "ca" | "cluster" | "config" | "deployment", _)
+        | (
+            "egress" | "grant" | "health" | "identity" | "journal" | "lease" | "memory" | "model" | "node",
+            _,
+        )
+        | ("pairing" | "receiver" | "rollout" | "schedule" | "task" | "team" | "vault" | "worker", _) => {
+            return Meaning::Harmless;
+        }
+        _ => UNKNOWN_ACTION,
+    })
+}
