@@ -1,8 +1,8 @@
 //! [`LaterRows`] reads the audit export of a lost cluster, and finds the [`LaterChanges`] that its backup lacks.
 //!
-//! The hashes of an export have no key, so whoever can write its files can invent rows. Invariants: an [`Ending`] only
-//! takes access away, and deletes no data; any other change that may have done so becomes a [`Review`], and so does an
-//! action that this release does not know.
+//! The hashes of an export have no key, so whoever can write its files can invent rows. Invariants: an [`Ending`] never
+//! gives an access; any other change that may have taken one away becomes a [`Review`], and so does an action that this
+//! release does not know.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,6 +80,9 @@ pub struct LaterRows {
     successors: BTreeSet<String>,
 }
 
+/// The routine actions that delete what a backup may have.
+const DELETIONS: [&str; 2] = ["memory.forgotten", "blob.removed"];
+
 /// What a row means for a restored cluster.
 enum Meaning {
     Ends(Target),
@@ -106,7 +109,8 @@ impl LaterRows {
     /// Reads the text of one file.
     pub fn add_file(&mut self, name: &str, text: &str) {
         self.verifier.add_file_with(name, text, &mut |cluster, row| {
-            if row.index <= self.last_index || Class::of(&row.action) != Class::Audit {
+            let matters = Class::of(&row.action) == Class::Audit || DELETIONS.contains(&row.action.as_str());
+            if row.index <= self.last_index || !matters {
                 return;
             }
             if row.action == "cluster.restored" && row.detail("from") == self.cluster {
@@ -128,8 +132,17 @@ impl LaterRows {
         }
         let mut reviews = BTreeMap::<&str, Review>::new();
         let mut ended = BTreeSet::new();
+        let mut new_people = BTreeSet::new();
         for row in self.rows.values() {
-            match meaning(row) {
+            if row.action == "access.operator_added" && !row.detail("issuer").is_empty() {
+                new_people.insert(&row.subject);
+            }
+            let meaning = if row.action == "access.operator_removed" && new_people.contains(&row.subject) {
+                Meaning::NeedsReview(LOST_LOCKOUT)
+            } else {
+                meaning(row)
+            };
+            match meaning {
                 Meaning::Ends(target) if ended.insert(target.clone()) => changes.endings.push(Ending {
                     target,
                     at_ms: row.at_ms,
@@ -189,6 +202,9 @@ impl LaterRows {
 
 /// The next step for an action that has no rule.
 const UNKNOWN_ACTION: &str = "this release does not know the action; read its rows in the export";
+/// The next step for a removed person whom the backup does not know. Only a record of the removal locks them out.
+const LOST_LOCKOUT: &str =
+    "company sign-in would admit these people again; take away their groups at the provider";
 
 fn meaning(row: &Row) -> Meaning {
     let subject = row.subject.clone();
@@ -234,6 +250,17 @@ fn meaning_of_other(action: &str) -> Meaning {
         ("node", "cordoned") => {
             "cordon these nodes again, unless they were uncordoned: palyra node cordon NODE"
         }
+        ("identity", "device_renamed") => {
+            "rename these nodes again, because policies and secrets match names"
+        }
+        ("identity", "rotation_requested") => {
+            "the former keys of these devices work again until the new ones connect; revoke a device whose key leaked"
+        }
+        ("identity", "operator_certificate_renewed") => {
+            "the former certificates of these operators work again until the new ones are used; revoke any that \
+             leaked, or whose successor was revoked: palyra operator revoke-certificate"
+        }
+        ("pairing", "rejected") => "reject these requests again, if they are pending: palyra pairing ls",
         ("identity", "clone_suspected") => "revoke these devices, unless the suspicion was cleared",
         ("secret", _) => "set the present values, and remove or destroy the same secrets: palyra secret ls",
         ("policy", "set" | "removed")

@@ -88,6 +88,36 @@ fn export_that_may_lack_a_later_row_has_a_problem() {
 }
 
 #[test]
+fn replaced_credentials_and_deletions_need_a_review() {
+    for action in [
+        "identity.operator_certificate_renewed",
+        "identity.rotation_requested",
+        "identity.device_renamed",
+        "memory.forgotten",
+        "blob.removed",
+    ] {
+        let (mut world, _) = exported();
+        let last_index = world.last.index;
+        world.export_rows(&[(action, "one"), ("team.created", "north")]);
+        let reviews = world.read_after(&world.files, last_index).reviews;
+        assert_eq!(
+            Vec::from_iter(reviews.iter().map(|review| review.action.as_str())),
+            [action]
+        );
+    }
+}
+
+#[test]
+fn removal_of_a_person_who_first_signed_in_after_the_backup_needs_a_review() {
+    let (mut world, _) = exported();
+    let last_index = world.last.index;
+    world.append_with("access.operator_added", "eve", ("issuer", "https://id.example"));
+    world.export_rows(&[("access.operator_removed", "eve")]);
+    let reviews = world.read_after(&world.files, last_index).reviews;
+    assert!(reviews[0].next.contains("company sign-in"), "{reviews:?}");
+}
+
+#[test]
 fn export_of_another_cluster_ends_nothing() {
     let (world, last_index) = exported();
     let changes = World::new(2).read_after(&world.files, last_index);

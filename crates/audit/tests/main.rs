@@ -67,13 +67,17 @@ impl World {
     }
 
     fn append(&mut self, action: &str, text: &str) {
+        self.append_with(action, text, ("reason", text));
+    }
+
+    fn append_with(&mut self, action: &str, subject: &str, (name, value): (&str, &str)) {
         let index = self.last.index + 1;
         let mut row = Row {
             index,
             at_ms: 1_700_000_000_000 + index * 250,
             action: action.to_owned(),
-            subject: text.to_owned(),
-            detail: [("reason".to_owned(), text.to_owned())].into(),
+            subject: subject.to_owned(),
+            detail: [(name.to_owned(), value.to_owned())].into(),
             prev_hash: self.last.hash,
             ..Row::default()
         };

@@ -58,6 +58,15 @@ fn held_cluster_signs_nobody_in_and_readmits_nobody_until_it_is_opened() {
 }
 
 #[test]
+fn sign_in_link_from_before_the_backup_opens_no_session() {
+    let mut world = World::born();
+    world.raise_level(4);
+    world.accept(operator("root"), commands::create_sign_in("link", 60_000));
+    restore_held(&mut world);
+    world.refuse(HELD, replica(2), commands::open_session("link", "cookie"));
+}
+
+#[test]
 fn hold_always_has_an_admin() {
     let mut world = held();
     world.refuse(HELD, operator("restored"), removal("restored"));

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use palyra_tests::lab::{Lab, wait_for};
 
-use super::restore;
+use super::{grow, restore};
 use crate::audit_export::{guide, start_collector};
 
 const HELD: &str = "E0117*admits only the admin restored";
@@ -92,10 +92,12 @@ fn held_restore_repeats_the_later_revocations_before_anyone_gets_in() {
     }
     lab.sh(with_token("kept")).exits(7, HELD);
     lab.run("cluster status").exits(0, HELD);
+    lab.sh("mkdir backups empty").ok();
+    lab.run("backup schedule --every 1h --to $PWD/backups")
+        .exits(0, "next*held");
     lab.run("cluster open").exits(2, "--yes");
     lab.run("cluster open --audit-export lost --dry-run")
         .exits(0, "device stolen*will be revoked");
-    lab.sh("mkdir empty").ok();
     lab.run("cluster open --audit-export empty --yes")
         .exits(12, "no batch");
     wait_for("the schedules to be overdue", || {
@@ -111,13 +113,14 @@ fn held_restore_repeats_the_later_revocations_before_anyone_gets_in() {
     ] {
         assert!(!actions.iter().any(|action| action == started), "{actions:?}");
     }
-    lab.sh("diff -r audit lost").ok();
+    lab.sh("diff -r audit lost; ! ls backups/*.backup").ok();
 
     assert_eq!(
         lab.json("cluster open --audit-export lost --force --yes")["held"],
         false
     );
     lab.ok("cluster open");
+    wait_for("a backup", || lab.sh("ls backups/*.backup").code == 0);
     lab.await_job_on("honest");
     lab.await_job_on("over-grpc");
     wait_for("the refusal", || lab.output_of("stolen").contains("E0303"));
@@ -132,4 +135,22 @@ fn held_restore_repeats_the_later_revocations_before_anyone_gets_in() {
         actions_since_the_restore(&lab).contains(&"schedule.fired".to_owned())
     });
     wait_for("the export", || lab.sh("grep -rq cluster.opened audit").code == 0);
+}
+
+#[test]
+fn held_recovery_admits_replicas_and_stays_held_through_a_restart() {
+    let mut lab = Lab::new(1);
+    lab.await_feature_level();
+    lab.lose(&[1]);
+    lab.ok("cluster recover r1 --data-dir new --hold --context restored --use --yes");
+    lab.sh("rm -r r1; mv new r1").ok();
+    lab.start_replica(1);
+    lab.retry("node ls");
+    grow(&mut lab, 2);
+    lab.kill(1);
+    lab.start_replica(1);
+    let as_former_admin = format!("node ls --context local --endpoint {}", lab.node_addr(2));
+    lab.repeat(&as_former_admin, |outcome| outcome.has(HELD));
+    lab.retry("cluster open --yes");
+    lab.retry(&as_former_admin);
 }

@@ -87,13 +87,18 @@ fn schedule(status: &BackupStatus) -> Section {
         0 => "never".to_owned(),
         ms => format!("every {}", duration(ms)),
     };
+    let next = if status.held {
+        text("none while the cluster is held")
+    } else {
+        time(status.next_at_ms)
+    };
     let facts = vec![
         ("Target", vec![mono(&it.target)]),
         ("Store", vec![mono(&it.s3_endpoint), quiet(&it.s3_region)]),
         ("Every", vec![text(duration(it.every_ms))]),
         ("Keeps", vec![text(keep)]),
         ("Trial restore", vec![text(trial)]),
-        ("Next backup", vec![time(status.next_at_ms)]),
+        ("Next backup", vec![next]),
     ];
     Section::facts("Schedule", facts).command("palyra backup status")
 }

@@ -39,6 +39,17 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         ..backup::stored(1, 4)
     };
     add(all, "backups.retry", &retry);
+    restorations(all);
+    for name in backup::COMMANDS.into_iter().chain(["backup.open"]) {
+        let command = backup::command(&mut World::new(), name, "n1");
+        all.insert(
+            format!("command.{name}"),
+            Envelope::new(id(9), Actor::System, command).encode(),
+        );
+    }
+}
+
+fn restorations(all: &mut BTreeMap<String, Vec<u8>>) {
     add(
         all,
         "restoration",
@@ -73,11 +84,4 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         ..Restoration::default()
     };
     add(all, "restoration.hold", &held);
-    for name in backup::COMMANDS.into_iter().chain(["backup.open"]) {
-        let command = backup::command(&mut World::new(), name, "n1");
-        all.insert(
-            format!("command.{name}"),
-            Envelope::new(id(9), Actor::System, command).encode(),
-        );
-    }
 }

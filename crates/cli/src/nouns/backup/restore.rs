@@ -143,31 +143,7 @@ pub(super) fn report(
             "nodes reconnect once a replica listens at one of {former}"
         ));
     }
-    let mut lines = vec![
-        ("state of", place_text(restored.last_index, restored.last_at_ms)),
-        ("restored", contents_text(restored.contents)),
-        ("lost", lost),
-        ("missing", missing_text(&restored)),
-        (
-            "ended",
-            format!(
-                "records that may have been used or run since then: {}",
-                ended_text(&restored)
-            ),
-        ),
-        (
-            "replica",
-            format!("{} at {}", restored.replica, restored.endpoint),
-        ),
-    ];
-    if restored.held {
-        let hold = format!(
-            "only {} is admitted, and nothing runs, until: palyra cluster open",
-            restored.operator
-        );
-        lines.push(("held", hold));
-    }
-    lines.extend(restored.notes.iter().map(|note| ("note", note.clone())));
+    let mut lines = summary(&restored, lost);
     let mut item = json!(restored);
     item["dry_run"] = target.data_dir.is_none().into();
     item["survey"] = json!(survey);
@@ -215,6 +191,36 @@ pub(super) fn report(
     (item["context"], item["config"], item["current_context"]) =
         (context.into(), config.into(), current.into());
     global.out().plain(&item, &format!("{}\n{next}", facts(&lines)))
+}
+
+/// The lines that a dry run prints too.
+fn summary(restored: &Restored, lost: String) -> Vec<(&'static str, String)> {
+    let mut lines = vec![
+        ("state of", place_text(restored.last_index, restored.last_at_ms)),
+        ("restored", contents_text(restored.contents)),
+        ("lost", lost),
+        ("missing", missing_text(restored)),
+        (
+            "ended",
+            format!(
+                "records that may have been used or run since then: {}",
+                ended_text(restored)
+            ),
+        ),
+        (
+            "replica",
+            format!("{} at {}", restored.replica, restored.endpoint),
+        ),
+    ];
+    if restored.held {
+        let hold = format!(
+            "only {} is admitted, and nothing runs, until: palyra cluster open",
+            restored.operator
+        );
+        lines.push(("held", hold));
+    }
+    lines.extend(restored.notes.iter().map(|note| ("note", note.clone())));
+    lines
 }
 
 /// Lists the holders whose blobs have no bytes in the new cluster, and the next step. Empty if there are none.

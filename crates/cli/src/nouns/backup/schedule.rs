@@ -155,7 +155,7 @@ pub(super) async fn set(global: &Global, options: Schedule) -> Result {
         )
         .await?;
     }
-    if waits {
+    if waits && client.get_backups().await?.hold.is_none() {
         note("the schedule is set; waiting for its first backup");
         let is_under_way =
             |status: wire::BackupStatus| status.schedule.is_some() && status.scheduled_at_ms == 0;
@@ -198,7 +198,12 @@ async fn show(global: &Global, client: &Client) -> Result {
                 "schedule",
                 format!("every {} to {}, keeping {keep}", span(it.every_ms), it.target),
             ));
-            facts.push(("next", Moment(status.next_at_ms).to_text(now)));
+            let next = if status.held {
+                "none while the cluster is held: palyra cluster open".to_owned()
+            } else {
+                Moment(status.next_at_ms).to_text(now)
+            };
+            facts.push(("next", next));
         }
         None => facts.push(("schedule", "none: palyra backup schedule --help".to_owned())),
     }

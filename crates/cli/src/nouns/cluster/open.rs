@@ -53,7 +53,10 @@ pub(crate) struct Args {
 #[serde(tag = "outcome", rename_all = "snake_case")]
 enum Outcome {
     Pending,
-    Repeated,
+    /// With the number of jobs, schedules and other records that the credential had started, and that were stopped.
+    Repeated {
+        stopped: u32,
+    },
     /// The restored cluster does not have that access.
     Absent,
     Failed {
@@ -98,7 +101,9 @@ pub(super) async fn run(global: &Global, client: &Client, args: &Args) -> Result
         .filter(|ending| ending.outcome == Outcome::Pending)
     {
         ending.outcome = match repeat(client, ending.target.clone()).await {
-            Ok(()) => Outcome::Repeated,
+            Ok(stopped) => Outcome::Repeated {
+                stopped: stopped.unwrap_or(0),
+            },
             Err(error) if error.class == Class::NotFound || ENDED_ALREADY.contains(&error.code.as_str()) => {
                 Outcome::Absent
             }
@@ -147,7 +152,8 @@ fn read_export(hold: &Hold, paths: &[PathBuf]) -> Result<LaterChanges> {
     Ok(rows.finish(&hold.cluster_id))
 }
 
-async fn repeat(client: &Client, target: Target) -> std::result::Result<(), palyra_client::Error> {
+/// Returns the number of records that were stopped, if such an ending stops any.
+async fn repeat(client: &Client, target: Target) -> std::result::Result<Option<u32>, palyra_client::Error> {
     let reason = REPEATED.to_owned();
     // The client gives each call an id of its own.
     let request_id = String::new();
@@ -158,7 +164,7 @@ async fn repeat(client: &Client, target: Target) -> std::result::Result<(), paly
                 reason,
                 ..Default::default()
             };
-            client.revoke_device(request).await.map(drop)
+            client.revoke_device(request).await.map(|_| None)
         }
         Target::Operator { name } => {
             let request = access::RemoveOperatorRequest {
@@ -166,7 +172,7 @@ async fn repeat(client: &Client, target: Target) -> std::result::Result<(), paly
                 name,
                 reason,
             };
-            client.remove_operator(request).await.map(drop)
+            Ok(client.remove_operator(request).await?.stopped_count)
         }
         Target::Certificate { fingerprint } => {
             let request = access::RevokeCertificateRequest {
@@ -174,7 +180,7 @@ async fn repeat(client: &Client, target: Target) -> std::result::Result<(), paly
                 fingerprint,
                 reason,
             };
-            client.revoke_certificate(request).await.map(drop)
+            Ok(client.revoke_certificate(request).await?.stopped_count)
         }
         Target::Token { operator, name } => {
             let request = access::RevokeTokenRequest {
@@ -183,7 +189,7 @@ async fn repeat(client: &Client, target: Target) -> std::result::Result<(), paly
                 operator,
                 reason,
             };
-            client.revoke_token(request).await.map(drop)
+            Ok(client.revoke_token(request).await?.stopped_count)
         }
         Target::Session { id, .. } => {
             let request = access::RevokeSessionRequest {
@@ -191,16 +197,10 @@ async fn repeat(client: &Client, target: Target) -> std::result::Result<(), paly
                 id,
                 reason,
             };
-            client.revoke_session(request).await.map(drop)
+            Ok(client.revoke_session(request).await?.stopped_count)
         }
         Target::EnrolmentKey { name, with_devices } => {
-            let request = RevokeKeyRequest {
-                name,
-                devices: with_devices,
-                reason,
-                ..Default::default()
-            };
-            client.revoke_key(request).await.map(drop)
+            revoke_key(client, name, with_devices).await.map(|()| None)
         }
         Target::Schedule { name } => {
             let request = ScheduleRequest {
@@ -208,7 +208,7 @@ async fn repeat(client: &Client, target: Target) -> std::result::Result<(), paly
                 name,
                 reason,
             };
-            client.pause_schedule(request).await.map(drop)
+            client.pause_schedule(request).await.map(|_| None)
         }
         Target::Receiver { name } => {
             let request = ReceiverRequest {
@@ -216,9 +216,23 @@ async fn repeat(client: &Client, target: Target) -> std::result::Result<(), paly
                 name,
                 reason,
             };
-            client.pause_receiver(request).await.map(drop)
+            client.pause_receiver(request).await.map(|_| None)
         }
     }
+}
+
+async fn revoke_key(
+    client: &Client,
+    name: String,
+    devices: bool,
+) -> std::result::Result<(), palyra_client::Error> {
+    let request = RevokeKeyRequest {
+        name,
+        devices,
+        reason: REPEATED.to_owned(),
+        ..Default::default()
+    };
+    client.revoke_key(request).await.map(drop)
 }
 
 impl Report {
@@ -320,7 +334,10 @@ impl EndingView {
         };
         let outcome = match &self.outcome {
             Outcome::Pending => format!("will be {verb}"),
-            Outcome::Repeated => verb.to_owned(),
+            Outcome::Repeated { stopped: 0 } => verb.to_owned(),
+            Outcome::Repeated { stopped } => {
+                format!("{verb}, and its work was stopped ({stopped}): palyra journal tail --last 100")
+            }
             Outcome::Absent => "not in this cluster, or ended already".to_owned(),
             Outcome::Failed { error } => format!("NOT {verb}: {error}"),
         };

@@ -345,6 +345,7 @@ fn destination(schedule: &Schedule, keys: &Keyring) -> impl PartialEq + use<> {
 fn status(view: &dyn Read, now: u64) -> wire::BackupStatus {
     let known = backup::backups(view);
     wire::BackupStatus {
+        held: backup::hold(view).is_some(),
         next_at_ms: known.next_at().map_or(0, |at| at.max(now)),
         failed_step: known.failed_at().map_or("", Step::as_str).to_owned(),
         kek_unexported: false,

@@ -92,10 +92,7 @@ impl Control {
                 .staleness_warning(&view)
                 .map(|warning| format!("{}: {warning}; {}", warning.code(), warning.next()))
                 .into_iter()
-                .chain(crate::domains::cluster::backup::warning(
-                    &view,
-                    self.now_ms(&view),
-                ))
+                .chain(super::backup::warning(&view, self.now_ms(&view)))
                 .chain(super::hold::warning(&view))
                 .chain(self.kek_warning(&view))
                 .chain(self.schedule_warnings())

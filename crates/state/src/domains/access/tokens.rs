@@ -410,6 +410,7 @@ pub(super) fn open_session(txn: &mut Txn<'_>, command: &OpenSession) -> Result<R
     let sign_in = token(txn, command.sign_in)
         .filter(|found| found.kind() == TokenKind::SignIn && txn.now < found.ends_at())
         .ok_or_else(|| Reject::new(Code::SignInUnknown, []))?;
+    crate::backup::check_open_to(txn, &sign_in.operator)?;
     if !is_token_key(command.key) || TOKENS.has(txn, command.key) {
         return Err(check::invalid(
             "the session's key",
