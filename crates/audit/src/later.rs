@@ -241,7 +241,7 @@ fn meaning(row: &Row) -> Meaning {
 /// The meaning of an action that cannot be repeated from its row.
 fn meaning_of_other(action: &str) -> Meaning {
     Meaning::NeedsReview(match action.split_once('.').unwrap_or((action, "")) {
-        ("access", "restricted") => "limit these operators again: palyra operator set NAME",
+        ("access", "restricted") => "limit these operators again: palyra operator set NAME --team TEAM",
         ("access", "role_changed") => "end their sessions and tokens, so that they sign in again",
         ("access", "limit_set" | "limit_removed") => "set the present limits of these operators",
         ("node", "labelled" | "joined_team" | "left_team") => {
@@ -258,7 +258,7 @@ fn meaning_of_other(action: &str) -> Meaning {
         }
         ("identity", "operator_certificate_renewed") => {
             "the former certificates of these operators work again until the new ones are used; revoke any that \
-             leaked, or whose successor was revoked: palyra operator revoke-certificate"
+             leaked, or whose successor was revoked: palyra operator revoke-certificate FINGERPRINT"
         }
         ("pairing", "rejected") => "reject these requests again, if they are pending: palyra pairing ls",
         ("identity", "clone_suspected") => "revoke these devices, unless the suspicion was cleared",
@@ -267,14 +267,18 @@ fn meaning_of_other(action: &str) -> Meaning {
         | ("approval" | "identity", "policy_changed")
         | ("egress" | "fleet", "policy_set") => "set the present policy",
         ("egress", "proxy_removed") => "remove these egress proxies again",
-        ("worker", "quarantined") => "quarantine these workers again: palyra worker quarantine NAME",
+        ("worker", "quarantined") => {
+            "quarantine these workers again: palyra worker quarantine NAME --reason TEXT"
+        }
         ("ca", "rotation_begun" | "root_retired") => {
             "the old root CA is trusted again; see: palyra ca status"
         }
         ("cluster", "replica_removed") => {
             "these replicas could sign certificates; unless you trust their disks, restore with --no-readmit"
         }
-        ("vault", "rekey_begun") => "the old key encrypts the secrets again; rotate it: palyra vault rekey",
+        ("vault", "rekey_begun") => {
+            "the old key encrypts the secrets again; rotate it: palyra vault rekey begin"
+        }
         ("backup", "schedule_set" | "schedule_removed") => "set the present schedule of backups",
         ("bundle", "removed" | "owner_changed" | "teams_changed") => {
             "remove or hand over these bundles again"

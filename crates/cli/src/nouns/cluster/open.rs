@@ -133,7 +133,7 @@ fn report_open_cluster(global: &Global, args: &Args) -> Result {
         return Err(Failure::local(
             Class::Precondition,
             "the cluster is not held, so nothing was repeated from the audit export",
-            "check --context; a hold begins only with: palyra backup restore --hold",
+            "check --context; only a restore or recovery with --hold begins a hold",
         ));
     }
     let report = Report {
