@@ -40,9 +40,9 @@ pub enum Target {
 pub struct Ending {
     /// The access.
     pub target: Target,
-    /// When it ended, in Unix milliseconds.
+    /// The time of the ending, in Unix milliseconds.
     pub at_ms: u64,
-    /// Who ended it.
+    /// The actor who ended the access.
     pub actor: String,
 }
 
@@ -53,11 +53,11 @@ pub struct Review {
     pub action: String,
     /// The subjects of its rows.
     pub subjects: BTreeSet<String>,
-    /// What to do.
+    /// The next step for the admin.
     pub next: &'static str,
 }
 
-/// What an export says about the time after a backup.
+/// The changes that an export records after a backup.
 #[derive(Clone, Debug, Default)]
 pub struct LaterChanges {
     /// The endings, the oldest first.
@@ -83,7 +83,7 @@ pub struct LaterRows {
 /// The routine actions that delete what a backup may have.
 const DELETIONS: [&str; 2] = ["memory.forgotten", "blob.removed"];
 
-/// What a row means for a restored cluster.
+/// The effect of a journal row on a restored cluster.
 enum Meaning {
     Ends(Target),
     /// It undoes an earlier pause.

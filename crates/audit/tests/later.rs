@@ -53,7 +53,8 @@ fn each_later_ending_is_listed_once_and_other_restrictions_need_a_review() {
     let (world, last_index) = exported();
     let changes = world.read_after(&world.files, last_index);
     let targets = Vec::from_iter(changes.endings.into_iter().map(|ending| ending.target));
-    let (ann, hourly) = ("ann".to_owned(), "hourly".to_owned());
+    let ann = "ann".to_owned();
+    let hourly = "hourly".to_owned();
     assert_eq!(
         targets,
         [Target::Operator { name: ann }, Target::Schedule { name: hourly }]

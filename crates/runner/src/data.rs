@@ -127,7 +127,8 @@ fn needs(bundle: &str) -> io::Result<Usage> {
 }
 
 fn usage(bundle: &str, suffix: &str) -> io::Result<Usage> {
-    let (mut bytes, mut inodes) = (0, 0);
+    let mut bytes = 0;
+    let mut inodes = 0;
     let mut unseen: Vec<PathBuf> = entries(&root(), bundle, suffix)?
         .iter()
         .map(|name| root().join(name))
@@ -162,7 +163,8 @@ fn check_fits(&Usage { bytes, inodes }: &Usage) -> io::Result<()> {
     let free = free_bytes(&root())?;
     let place = root().display().to_string();
     if free < bytes {
-        let (needed, free) = (bytes.div_ceil(MIB), free / MIB);
+        let needed = bytes.div_ceil(MIB);
+        let free = free / MIB;
         return Err(io::Error::other(format!(
             "that needs {needed} MiB in {place}, which has {free} MiB free"
         )));

@@ -35,10 +35,8 @@ fn plain_restore_has_no_hold_and_keeps_the_level_of_the_last_release() {
 #[test]
 fn held_cluster_signs_nobody_in_and_readmits_nobody_until_it_is_opened() {
     let mut world = held();
-    let (lost, sign_in) = (
-        readmit(&mut world, "n1", "lost"),
-        commands::company_sign_in("1", "ann", "cookie"),
-    );
+    let lost = readmit(&mut world, "n1", "lost");
+    let sign_in = commands::company_sign_in("1", "ann", "cookie");
     world.refuse("E0303", Actor::System, lost.clone());
     world.refuse(HELD, replica(2), sign_in.clone());
     assert!(backup::check_open_to(&world.state, "root").is_err());

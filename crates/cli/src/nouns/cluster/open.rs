@@ -48,7 +48,7 @@ pub(crate) struct Args {
     yes: bool,
 }
 
-/// What has become of an ending.
+/// The result of repeating an ending.
 #[derive(Clone, PartialEq, Serialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
 enum Outcome {
