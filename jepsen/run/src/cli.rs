@@ -7,12 +7,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::builder::ArgPredicate;
+use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 
-use crate::commands;
+use crate::existing::cleanup::CleanArgs;
+use crate::existing::{self, ContextArgs};
 use crate::mutants::MutantsArgs;
 use crate::scenario::Level;
 use crate::target::Target;
+use crate::{commands, program};
 
 /// Exit code for a usage error.
 pub const USAGE: u8 = 254;
@@ -41,8 +44,10 @@ enum Command {
     Doctor(DoctorArgs),
     /// List workloads, nemeses (fault injectors), scenarios or mutants
     List(ListArgs),
-    /// Run a workload on real processes under faults
+    /// Run a workload on real processes under faults, in a new cluster or in that of a context
     Run(Box<RunArgs>),
+    /// Remove the nodes that a run with --context left in its cluster
+    Clean(CleanArgs),
     /// Run named regression scenarios
     Scenario(ScenarioArgs),
     /// Enable deliberate bugs one at a time, and verify that the expected check catches each
@@ -94,13 +99,14 @@ pub struct RunArgs {
     #[arg(long, short, default_value = "60s", value_parser = duration)]
     pub time: Duration,
     /// Seed for operations and faults. Default: random. Thread timing still varies between runs. Use --plan to repeat
-    /// the faults, or jepsen sim for a fully deterministic run
+    /// the faults, or the simulator for a fully deterministic run
     #[arg(long, short)]
     pub seed: Option<u64>,
     /// Number of replicas
     #[arg(long, short, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     pub replicas: u64,
-    /// Total operations per second over all clients
+    /// Total operations per second over all clients. With --context, the default is 50
+    #[arg(default_value_if("context", ArgPredicate::IsPresent, "50"))]
     #[arg(long, default_value_t = 150, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub rate: u64,
     /// Number of clients, or 2n for two per replica. Default: 2n, or more if the workload needs them
@@ -143,6 +149,9 @@ pub struct RunArgs {
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Form::Text)]
     pub output: Form,
+    /// The options for an existing cluster.
+    #[command(flatten)]
+    pub existing: ContextArgs,
 }
 
 /// Arguments of `jepsen scenario`.
@@ -265,27 +274,17 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 /// Runs the program and returns its exit code.
 #[must_use]
 pub fn main() -> u8 {
-    let cli = match Cli::try_parse() {
-        Ok(cli) => cli,
+    let matches = match program::name_help(Cli::command()).try_get_matches() {
+        Ok(matches) => matches,
         Err(error) => {
             let code = if error.use_stderr() { USAGE } else { 0 };
             drop(error.print());
             return code;
         }
     };
-    let done = match cli.command {
-        Command::Doctor(args) => commands::doctor::main(&args),
-        Command::List(args) => commands::list::main(&args),
-        Command::Run(args) => commands::run::main(&args),
-        Command::Scenario(args) => commands::scenario::main(&args),
-        Command::Mutants(args) => crate::mutants::main(&args),
-        Command::Sim(args) => commands::sim::main(&args),
-        Command::Check(args) => commands::check::main(&args),
-        Command::Serve(args) => commands::serve::main(&args),
-        Command::Effect { ledger } => crate::effect::main(&ledger).map(|()| 0),
-    };
-    done.unwrap_or_else(|error| {
-        eprintln!("jepsen: {error:#}");
+    execute(&matches).unwrap_or_else(|error| {
+        let message = program::name_hints(&format!("{error:#}"));
+        eprintln!("{}: {message}", program::name());
         if error.is::<Usage>() {
             USAGE
         } else if error.is::<Unable>() {
@@ -294,6 +293,29 @@ pub fn main() -> u8 {
             BROKEN
         }
     })
+}
+
+fn execute(matches: &ArgMatches) -> Result<u8> {
+    match matches.subcommand() {
+        Some(("run", run)) => existing::options::refuse_unusable(run)?,
+        Some((name @ ("sim" | "mutants"), _)) => program::require_checkout(name)?,
+        _ => {}
+    }
+    match Cli::from_arg_matches(matches)?.command {
+        Command::Doctor(args) => commands::doctor::main(&args),
+        Command::List(args) => commands::list::main(&args),
+        Command::Run(args) => match &args.existing.context {
+            Some(context) => existing::main(context, &args),
+            None => commands::run::main(&args),
+        },
+        Command::Clean(args) => existing::cleanup::main(&args),
+        Command::Scenario(args) => commands::scenario::main(&args),
+        Command::Mutants(args) => crate::mutants::main(&args),
+        Command::Sim(args) => commands::sim::main(&args),
+        Command::Check(args) => commands::check::main(&args),
+        Command::Serve(args) => commands::serve::main(&args),
+        Command::Effect { ledger } => crate::effect::main(&ledger).map(|()| 0),
+    }
 }
 
 /// Error: this machine cannot run the requested test, so the result is unknown.
@@ -326,7 +348,6 @@ mod tests {
 
     #[test]
     fn command_line_definition_is_valid() {
-        use clap::CommandFactory as _;
         Cli::command().debug_assert();
     }
 

@@ -5,6 +5,7 @@
 //! violation unless a fault holds an [`Excuse`].
 
 mod bootstrap;
+mod existing;
 mod launch;
 mod removed;
 mod status;
@@ -100,6 +101,8 @@ pub struct Ended {
 
 /// The replicas of a run.
 pub struct Cluster {
+    /// Set if the harness did not start the cluster. `members` is then empty.
+    existing: Option<existing::Existing>,
     /// Parent of the data directories; see [`crate::disk`].
     data: PathBuf,
     logs: PathBuf,
@@ -133,6 +136,11 @@ pub struct Parts {
     pub disks: Disks,
 }
 
+/// Returns the network in which each replica has a namespace.
+fn namespaces() -> Network {
+    Network::Namespaces(|id| (Seat::Replica(id).address(), Seat::Replica(id).prefix()))
+}
+
 impl Cluster {
     /// Creates a cluster with no replicas; see [`Cluster::bootstrap`].
     ///
@@ -140,11 +148,12 @@ impl Cluster {
     /// When no ports are free on loopback.
     pub fn new(parts: Parts) -> Result<Cluster> {
         let network = if parts.net.is_there() {
-            Network::Namespaces(|id| (Seat::Replica(id).address(), Seat::Replica(id).prefix()))
+            namespaces()
         } else {
             Network::loopback()?
         };
         Ok(Cluster {
+            existing: None,
             data: parts.data,
             logs: parts.logs,
             programs: parts.programs,
@@ -179,6 +188,9 @@ impl Cluster {
     /// Returns the ids of the replicas that are cluster members.
     #[must_use]
     pub fn replicas(&self) -> Vec<u64> {
+        if let Some(existing) = &self.existing {
+            return existing.voters.keys().copied().collect();
+        }
         let members = self.members();
         let present = members.iter().filter(|(_, member)| member.state.is_member());
         present.map(|(id, _)| *id).collect()
@@ -192,9 +204,12 @@ impl Cluster {
             .map_or(State::Removed, |member| member.state)
     }
 
-    /// Returns the ids of the replicas that are running and not paused.
+    /// Returns the ids of the replicas that are running and not paused. For an existing cluster, returns the voters.
     #[must_use]
     pub fn up(&self) -> Vec<u64> {
+        if self.is_existing() {
+            return self.replicas();
+        }
         let members = self.members();
         let up = members.iter().filter(|(_, member)| member.state == State::Up);
         up.map(|(id, _)| *id).collect()
@@ -411,7 +426,10 @@ impl Cluster {
     /// # Errors
     /// When the cluster has not been bootstrapped.
     pub fn operator(&self) -> Result<Credential> {
-        replica::operator(&self.operator_home())
+        match &self.existing {
+            Some(existing) => Ok(existing.operator.clone()),
+            None => replica::operator(&self.operator_home()),
+        }
     }
 
     /// Loads the first operator's credential for use with [`Cluster::door`].
@@ -458,13 +476,19 @@ impl Cluster {
     /// Returns a replica's address for nodes and operators.
     #[must_use]
     pub fn node_address(&self, id: u64) -> String {
-        self.replica(id).address(1)
+        match self.voter(id) {
+            Some(voter) => voter.node_addr.clone(),
+            None => self.replica(id).address(1),
+        }
     }
 
     /// Returns a replica's enrolment address.
     #[must_use]
     pub fn enrol_address(&self, id: u64) -> String {
-        self.replica(id).address(2)
+        match self.voter(id) {
+            Some(voter) => voter.enrol_addr.clone(),
+            None => self.replica(id).address(2),
+        }
     }
 
     /// Fetches a replica's current metrics.

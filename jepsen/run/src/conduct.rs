@@ -104,12 +104,7 @@ pub async fn conduct(
         .context("the workload's preparation")?;
 
     run.enter(Phase::Before);
-    let mut clients = JoinSet::new();
-    clients.spawn(cluster::follow_status(Arc::clone(run)));
-    for number in 0..run.settings.concurrency {
-        let (workload, run) = (Arc::clone(workload), Arc::clone(run));
-        clients.spawn(async move { workload.client(&run, number).await });
-    }
+    let clients = start_clients(run, workload);
     pause(run, run.settings.quiet()).await;
     run.enter(Phase::Faults);
     let procedure = run.stop.run_until_cancelled(workload.procedure(run));
@@ -144,14 +139,25 @@ pub async fn conduct(
     Ok(course)
 }
 
-async fn pause(run: &Arc<Run>, for_: Duration) {
+/// Starts the workload's clients, and the task that records each replica's status.
+pub(crate) fn start_clients(run: &Arc<Run>, workload: &Arc<dyn Workload>) -> JoinSet<Result<()>> {
+    let mut clients = JoinSet::new();
+    clients.spawn(cluster::follow_status(Arc::clone(run)));
+    for number in 0..run.settings.concurrency {
+        let (workload, run) = (Arc::clone(workload), Arc::clone(run));
+        clients.spawn(async move { workload.client(&run, number).await });
+    }
+    clients
+}
+
+pub(crate) async fn pause(run: &Arc<Run>, for_: Duration) {
     tokio::select! {
         () = sleep(for_) => {},
         () = run.stop.cancelled() => {},
     }
 }
 
-async fn finish_clients(mut clients: JoinSet<Result<()>>) -> Result<()> {
+pub(crate) async fn finish_clients(mut clients: JoinSet<Result<()>>) -> Result<()> {
     let all = async {
         while let Some(ended) = clients.join_next().await {
             ended.context("a client panicked")?.context("a client")?;
@@ -163,7 +169,7 @@ async fn finish_clients(mut clients: JoinSet<Result<()>>) -> Result<()> {
 }
 
 /// Runs the workload's final reads. If the cluster failed to recover, a failed read is not a harness error.
-async fn last_reads(run: &Arc<Run>, workload: &dyn Workload, course: &mut Course) -> Result<()> {
+pub(crate) async fn last_reads(run: &Arc<Run>, workload: &dyn Workload, course: &mut Course) -> Result<()> {
     let read = tokio::select! {
         read = timeout(LAST_READS, workload.finish(run)) => read,
         () = run.stop.cancelled() => {
@@ -182,7 +188,7 @@ async fn last_reads(run: &Arc<Run>, workload: &dyn Workload, course: &mut Course
 }
 
 /// Measures this process's worst wake-up delay. An overloaded machine causes spurious failovers.
-async fn lateness(over: CancellationToken) -> u64 {
+pub(crate) async fn lateness(over: CancellationToken) -> u64 {
     let step = Duration::from_millis(100);
     let mut worst = Duration::ZERO;
     while !over.is_cancelled() {

@@ -9,9 +9,9 @@ use palyra_jepsen_check::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::floors;
 use crate::store::Kept;
 use crate::windows::{self, Gaps};
+use crate::{existing, floors, program};
 
 /// The results of a run; `results.json`, and with `-o json` what is printed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -110,12 +110,22 @@ pub fn judge(kept: &Kept, history: &History, store: &str) -> Results {
 
 fn checks(kept: &Kept, history: &History) -> Vec<Check> {
     let mut checks = workload_checks(kept, history);
-    checks.push(leaders_are_elected(history));
-    checks.push(no_crash(kept));
-    checks.extend(procedure(kept, history));
-    checks.push(converges(kept, history));
-    checks.extend(ends_on_disk_errors(kept, history));
+    if let Some(report) = &kept.existing {
+        checks.extend(existing::checks::commands(&kept.course.faults));
+        checks.extend(existing::checks::check(report, &kept.facts.replicas, history));
+    } else {
+        checks.push(leaders_are_elected(history));
+        checks.push(no_crash(kept));
+        checks.extend(procedure(kept, history));
+        checks.push(converges(kept, history));
+        checks.extend(ends_on_disk_errors(kept, history));
+    }
     checks.extend(status::check(history));
+    if kept.existing.is_some() {
+        for check in &mut checks {
+            existing::checks::require_evidence(check, history);
+        }
+    }
     checks.extend(probe::check(history, kept.course.late_ms > STARVED_MS));
     let kinds: Vec<&str> = kept.floors.iter().map(String::as_str).collect();
     checks.push(floors::operations(history, &kinds));
@@ -134,10 +144,14 @@ fn checks(kept: &Kept, history: &History) -> Vec<Check> {
 
 /// Returns the command that repeats the same operations and faults. Thread timing is not reproduced.
 fn replay(kept: &Kept, store: &str) -> String {
+    if let Some(report) = &kept.existing {
+        return report.replay.clone();
+    }
     let asked = &kept.settings;
     let mut line = format!(
-        "jepsen run --workload {} --time {}ms --seed {} --replicas {} --rate {} --concurrency {} \
+        "{} run --workload {} --time {}ms --seed {} --replicas {} --rate {} --concurrency {} \
          --plan {store}/plan.jsonl",
+        program::name(),
         asked.workload,
         asked.time.as_millis(),
         asked.seed,

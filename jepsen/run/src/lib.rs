@@ -5,6 +5,8 @@
 //!
 //! The harness reaches replicas only through their sockets, and changes nothing outside its namespaces. Everything it
 //! starts exits with it. A harness failure gives exit code 255, never a verdict.
+//!
+//! `existing` instead tests a cluster that the harness did not start, without namespaces.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod abilities;
@@ -20,6 +22,7 @@ pub mod disk;
 pub mod door;
 pub mod effect;
 pub mod equipment;
+pub mod existing;
 pub mod floors;
 pub mod inside;
 pub mod judge;
@@ -28,6 +31,7 @@ pub mod mutants;
 pub mod nemesis;
 pub mod net;
 pub mod plan;
+mod program;
 pub mod record;
 pub mod run;
 pub mod scenario;

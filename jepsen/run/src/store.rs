@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
 use crate::conduct::Course;
+use crate::existing::Report;
 use crate::inside::Ground;
 use crate::run::Settings;
 
@@ -48,6 +49,9 @@ pub struct Kept {
     pub began: String,
     /// Version of the harness.
     pub version: String,
+    /// Set if the run tested a cluster that the harness did not start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub existing: Option<Report>,
 }
 
 /// An unexpected exit of a replica.

@@ -30,7 +30,7 @@ pub struct Gaps {
 }
 
 /// Returns the start time of the workload, the times of its successful writes, and its end time.
-fn successes(history: &History) -> Vec<u64> {
+pub(crate) fn successes(history: &History) -> Vec<u64> {
     let spans = floors::phases(history);
     let load = match (spans.get(&Phase::Before), spans.get(&Phase::After)) {
         (Some(before), Some(after)) => Span {

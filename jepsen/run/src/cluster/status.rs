@@ -11,6 +11,7 @@ use palyra_proto::cluster::v1::{StatusRequest, StatusResponse};
 use serde_json::json;
 use tokio::time::sleep;
 
+use super::Leader;
 use crate::door::Door;
 use crate::run::Run;
 
@@ -48,6 +49,16 @@ async fn record(run: &Run, id: u64, door: &Door) {
     let status = door.call(CALL, send).await.ok();
     let value = json!({"replica": format!("r{id}"), "status": status.as_ref().map(claim)});
     run.record.fault(STATUS, value);
+    if let Some(status) = status
+        && run.cluster.is_existing()
+        && status.leader_id == id
+    {
+        let term = status.term;
+        if run.leaders.note_reported(Leader { replica: id, term }) {
+            run.record
+                .fault("leader", json!({"replica": format!("r{id}"), "term": term}));
+        }
+    }
 }
 
 fn claim(status: &StatusResponse) -> Claim {

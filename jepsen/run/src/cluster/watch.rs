@@ -35,6 +35,8 @@ struct Seen {
     claims: BTreeMap<u64, BTreeSet<(u64, u32)>>,
     /// The latest metrics of each replica that responds.
     last: BTreeMap<u64, Metrics>,
+    /// The newest leader in the status of an existing cluster, whose metrics the harness does not read.
+    reported: Option<Leader>,
 }
 
 impl Leaders {
@@ -46,6 +48,9 @@ impl Leaders {
     #[must_use]
     pub fn now(&self) -> Option<Leader> {
         let seen = self.lock();
+        if seen.reported.is_some() {
+            return seen.reported;
+        }
         let leading = seen.last.iter().filter(|(_, metrics)| metrics.leads());
         let leader = leading.max_by_key(|(_, metrics)| metrics.term())?;
         Some(Leader {
@@ -76,6 +81,16 @@ impl Leaders {
             }
             sleep(Duration::from_millis(20)).await;
         }
+    }
+
+    /// Notes the leader that a status names. Returns whether its term is new.
+    pub(super) fn note_reported(&self, leader: Leader) -> bool {
+        let mut seen = self.lock();
+        let is_new = seen.reported.is_none_or(|known| known.term < leader.term);
+        if is_new {
+            seen.reported = Some(leader);
+        }
+        is_new
     }
 
     /// Forgets removed replicas, so that their last claim of leadership does not count.

@@ -91,7 +91,7 @@ fn clients(text: &str, replicas: u64) -> Result<u64> {
     }
 }
 
-fn settings(args: &RunArgs, workload: &dyn Workload) -> Result<Settings> {
+pub(crate) fn settings(args: &RunArgs, workload: &dyn Workload) -> Result<Settings> {
     let seed = match args.seed {
         Some(seed) => seed,
         None => u64::from(std::process::id()) ^ palyra_client::wall_ms() & 0xff_ffff,
@@ -210,7 +210,7 @@ async fn whole(
 }
 
 /// Saves the history, checks it, and writes the results.
-fn settle(history: &History, kept: &Kept, folder: &Path) -> Result<Results> {
+pub(crate) fn settle(history: &History, kept: &Kept, folder: &Path) -> Result<Results> {
     store::write_json(&folder.join("run.json"), kept)?;
     history.save(&folder.join("history.jsonl"))?;
     sound(history)?;
@@ -302,11 +302,11 @@ async fn data_folder(medium: Medium, folder: &Path) -> Result<PathBuf> {
     Ok(data)
 }
 
-fn palyra_began() -> String {
+pub(crate) fn palyra_began() -> String {
     time::OffsetDateTime::now_utc().to_string()
 }
 
-fn keep(
+pub(crate) fn keep(
     run: &Run,
     workload: &dyn Workload,
     ground: Ground,
@@ -329,7 +329,7 @@ fn keep(
             .map(|id| format!("r{id}"))
             .collect(),
         // All replicas were restarted after the clients stopped, and they agree, so no request is in flight.
-        settled: !course.broken_off && course.diverged.is_none(),
+        settled: !run.cluster.is_existing() && !course.broken_off && course.diverged.is_none(),
         ..Facts::default()
     };
     facts.bounds.insert("late_ms".to_owned(), course.late_ms as f64);
@@ -345,6 +345,7 @@ fn keep(
         course,
         ended: ended.collect(),
         began,
+        existing: None,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     }
 }
@@ -378,7 +379,9 @@ fn setting(run: &Run, course: &Course) -> Setting {
     let (spans, healed) = run
         .record
         .read(|history| (crate::floors::phases(history), history.healed()));
-    if let Some(last) = spans.get(&Phase::Final) {
+    if let Some(last) = spans.get(&Phase::Final)
+        && !run.cluster.is_existing()
+    {
         faults.push(Window {
             from: last.from,
             to: healed.unwrap_or(last.to),
@@ -457,7 +460,7 @@ fn checks(results: &Results) -> String {
 }
 
 /// Keeps a one-line progress display up to date until `stop`.
-async fn progress(run: Arc<Run>, stop: CancellationToken) {
+pub(crate) async fn progress(run: Arc<Run>, stop: CancellationToken) {
     let began = std::time::Instant::now();
     let mut glance = judge::Glance::default();
     loop {
@@ -478,13 +481,15 @@ async fn progress(run: Arc<Run>, stop: CancellationToken) {
             .leaders
             .now()
             .map_or_else(|| "nobody".to_owned(), |leader| format!("r{}", leader.replica));
-        eprint!(
+        // The terminal may have closed.
+        drop(write!(
+            std::io::stderr(),
             "\r\x1b[K{:>5}s {phase:<10} ok {} fail {} info {}  {leader} leads",
             began.elapsed().as_secs(),
             glance.ok,
             glance.fail,
             glance.info
-        );
+        ));
     }
     eprint!("\r\x1b[K");
 }

@@ -35,6 +35,8 @@ use palyra_jepsen_check::Facts;
 
 use crate::run::Run;
 
+pub(crate) use registry::{WRITE_PERCENT, for_existing_cluster, node_names};
+
 /// The operations that clients perform during a run.
 #[async_trait]
 pub trait Workload: Send + Sync {

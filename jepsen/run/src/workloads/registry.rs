@@ -4,6 +4,8 @@
 //! registration's generation. Register `policy` is the worker policy, which supports compare-and-set (`cas`). `list`
 //! reads all nodes at one revision, and a stale read is local to one replica. Nothing is deleted; `revocation` covers
 //! that. Checks: `palyra_jepsen_check::registry`.
+//!
+//! In an existing cluster, the workload leaves the policy alone and lists only its own nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use async_trait::async_trait;
 use palyra_client::new_ulid;
 use palyra_jepsen_check::Facts;
 use palyra_jepsen_check::context::RegisterRows;
-use palyra_proto::common::v1::{ReadInfo, WriteInfo};
+use palyra_proto::common::v1::{Query, ReadInfo, WriteInfo};
 use palyra_proto::node::v1 as node;
 use palyra_proto::node::v1::fleet_service_client::FleetServiceClient;
 use palyra_proto::node::v1::node_service_client::NodeServiceClient;
@@ -53,6 +55,10 @@ pub(super) const KIND: Kind = Kind {
 
 /// The number of registers. It is small, so that clients contend for the same keys.
 const KEYS: u64 = 5;
+/// The share of the operations that write a node's register.
+pub(crate) const WRITE_PERCENT: u64 = 35;
+/// The label that holds a register's value. No selector of an existing cluster should use its name.
+const LABEL: &str = "jepsen-value";
 /// The key of the policy.
 const POLICY: &str = "policy";
 /// How much older than its reported age a stale read may be, in milliseconds. This allows for the time that passes
@@ -64,12 +70,29 @@ const CALL: Duration = Duration::from_millis(2_500);
 /// The register workload. Other workloads embed it.
 pub(super) struct Registry {
     /// The prefix of the machines' names.
-    prefix: &'static str,
+    prefix: String,
+    /// Whether the cluster has other users.
+    is_shared: bool,
     /// Whether keys are device ids, as in the journal, instead of machine names.
     by_id: bool,
     ready: OnceCell<Ready>,
     /// The last value written. Every write uses a new value.
     last: AtomicU64,
+}
+
+/// Creates the workload for an existing cluster. It creates only the nodes that [`node_names`] returns.
+pub(crate) fn for_existing_cluster(run_prefix: &str) -> Box<dyn Workload> {
+    Box::new(Registry {
+        is_shared: true,
+        ..Registry::named(&format!("{run_prefix}-"))
+    })
+}
+
+/// Returns the names of a run's nodes in an existing cluster.
+pub(crate) fn node_names(run_prefix: &str) -> Vec<String> {
+    (1..=KEYS)
+        .map(|number| format!("{run_prefix}-{number}"))
+        .collect()
 }
 
 struct Ready {
@@ -80,6 +103,8 @@ struct Ready {
 /// One client of the register workload, with its connections.
 pub(super) struct Hand<'a> {
     ready: &'a Ready,
+    /// In a cluster with other users, the prefix of the workload's nodes.
+    own_prefix: Option<&'a str>,
     by_id: bool,
     last: &'a AtomicU64,
     run: &'a Arc<Run>,
@@ -99,6 +124,9 @@ impl Workload for Registry {
     }
 
     fn floors(&self) -> &'static [&'static str] {
+        if self.is_shared {
+            return &["read", "write"];
+        }
         &["read", "write", "cas"]
     }
 
@@ -121,7 +149,12 @@ impl Workload for Registry {
 
     async fn client(&self, run: &Arc<Run>, number: u64) -> Result<()> {
         let mut hand = self.hand(run, &format!("client {number}"))?;
+        let replicas = run.cluster.replicas();
         while run.is_loading() {
+            if self.is_shared {
+                // Clients that roam can all wait for one silent replica, which `--max-pause` would count as an outage.
+                hand.at = replicas[usize::try_from(number)? % replicas.len()];
+            }
             let broke = hand.step().await;
             let stay = (!broke).then_some(hand.at);
             hand.at = run.pick(&mut hand.chance, stay);
@@ -137,7 +170,7 @@ impl Workload for Registry {
             for key in 0..self.ready()?.machines.len() {
                 hand.read(key, false).await;
             }
-            if run.settings.workload != "mix" {
+            if run.settings.workload != "mix" && !self.is_shared {
                 hand.read_policy().await;
             }
             hand.list().await;
@@ -156,9 +189,10 @@ impl Workload for Registry {
 
 impl Registry {
     /// Creates registers that are keyed by machine name.
-    pub(super) fn named(prefix: &'static str) -> Registry {
+    pub(super) fn named(prefix: &str) -> Registry {
         Registry {
-            prefix,
+            prefix: prefix.to_owned(),
+            is_shared: false,
             by_id: false,
             ready: OnceCell::new(),
             last: AtomicU64::new(0),
@@ -202,6 +236,7 @@ impl Registry {
         let at = run.pick(&mut chance, None);
         Ok(Hand {
             ready: self.ready()?,
+            own_prefix: self.is_shared.then_some(self.prefix.as_str()),
             // `mix` checks the journal, whose rows use device ids.
             by_id: self.by_id || run.settings.workload == "mix",
             last: &self.last,
@@ -227,10 +262,10 @@ impl Hand<'_> {
             100
         };
         match self.chance.below(bound) {
-            0..35 => self.write(key).await,
-            35..65 => self.read(key, false).await,
+            0..WRITE_PERCENT => self.write(key).await,
+            WRITE_PERCENT..65 => self.read(key, false).await,
             65..72 => self.read(key, true).await,
-            72..96 if self.by_id => self.read(key, false).await,
+            72..96 if self.by_id || self.own_prefix.is_some() => self.read(key, false).await,
             72..86 => self.read_policy().await,
             86..96 => self.set_policy().await,
             _ => self.list().await,
@@ -296,7 +331,7 @@ impl Hand<'_> {
     async fn write(&mut self, key: usize) -> bool {
         let value = self.fresh();
         let mut register = self.ready.machines[key].identity.registration(Vec::new());
-        register.labels.insert("value".to_owned(), value.to_string());
+        register.labels.insert(LABEL.to_owned(), value.to_string());
         let (door, request) = (self.machine(key), register.request_id.clone());
         let asked = Asked::change("write", json!({"key": self.key(key), "value": value}), &request);
         let send = |channel| async move { NodeServiceClient::new(channel).register(register).await };
@@ -341,6 +376,10 @@ impl Hand<'_> {
 
     async fn list(&mut self) -> bool {
         let request = node::ListNodesRequest {
+            query: self.own_prefix.map(|prefix| Query {
+                text: prefix.to_owned(),
+                ..Default::default()
+            }),
             read: Some(options(false)),
             ..Default::default()
         };
@@ -352,6 +391,13 @@ impl Hand<'_> {
             })
             .await;
         let end = match &answer {
+            // The checker would take the registers on later pages for absent.
+            Ok(listed)
+                if self.own_prefix.is_some()
+                    && listed.page.as_ref().is_some_and(|page| !page.next.is_empty()) =>
+            {
+                End::fail(json!({}), "the list has more than one page")
+            }
             Ok(page) => {
                 let entries: Vec<Value> = page.nodes.iter().filter_map(|node| self.entry(node)).collect();
                 End::ok(json!({"entries": entries})).at(index(page.read.as_ref()))
@@ -457,7 +503,7 @@ fn seen(asked: Value, info: Option<&node::NodeInfo>, read: Option<&ReadInfo>) ->
 }
 
 fn value_of(info: &node::NodeInfo) -> Value {
-    let label = info.labels.get("value").and_then(|text| text.parse::<u64>().ok());
+    let label = info.labels.get(LABEL).and_then(|text| text.parse::<u64>().ok());
     label.map_or(Value::Null, Value::from)
 }
 
@@ -501,7 +547,7 @@ mod tests {
     fn recorded_stale_read_includes_version_value_age_and_revision() {
         let info = node::NodeInfo {
             generation: 3,
-            labels: [("value".to_owned(), "41".to_owned())].into(),
+            labels: [(LABEL.to_owned(), "41".to_owned())].into(),
             ..Default::default()
         };
         let read = ReadInfo {
