@@ -69,6 +69,8 @@ check full    notify            with jepsen-sim suite notify
 check full    egress-clients    suite egress clients
 check full    wasm-python       wasm_python
 check full    package           package
+check full    chaos             with jepsen suite chaos
+check full    chaos-mutant      chaos_mutant
 
 check long    static-agents     static_agents
 check long    windows           suite windows
@@ -313,7 +315,7 @@ rust_tests_named() { # rust_tests_named NAME
 suite() { build; "tests/suites/$1/test.sh" "${@:2}"; } # suite NAME ARGUMENT...
 with() { build --bin "$1"; "${@:2}"; } # with PROGRAM COMMAND...
 demo() { build; ./cluster/up --demo; }
-package() { build --bin palyra-discord; wasm_runner && ./cluster/package && ./packaging/try; }
+package() { build --bin palyra-discord --bin jepsen; wasm_runner && ./cluster/package && ./packaging/try; }
 static_agents() { ./packaging/build-agent && suite agent; }
 budgets() { need_counting && with instruction-budgets "$PALYRA_BIN/instruction-budgets" "${budget_options[@]}"; }
 
@@ -366,6 +368,14 @@ scenarios() {
     PALYRA_OLD_BIN=$(tests/released/programs --build $previous_release) || return
     export PALYRA_OLD_BIN
     jepsen scenario all --store "$store"
+}
+
+# Cargo writes the replica with mutants to the path of the normal one, so it is moved away at once.
+chaos_mutant() {
+    build --bin jepsen
+    ./cluster/package && mkdir -p "$PALYRA_BIN/planted" || return
+    workspace build --bin palyrad --features palyra-server/planted || return
+    mv -f "$PALYRA_BIN/palyrad" "$PALYRA_BIN/planted/" && suite chaos mutant
 }
 
 bundle_mutants() {
