@@ -109,7 +109,7 @@ failed_cleanup() {
 # With the mutant, a deposed leader reports its old state as fresh. Writes to it hang, so it needs many clients.
 mutant() {
     local options=(--time 24s --fault "depose=$fault depose" --heal "depose=$fault up 2 3" --heal-after 20s
-        --concurrency 20n --rate 100)
+        --concurrency 40n --rate 150)
     local version
     version=$(palyrad version | cut -d ' ' -f 2)
     tar -xzf "$repository/dist/palyra_${version}_"*.tar.gz --strip-components=1 --wildcards '*/bin/palyra-jepsen'
