@@ -18,7 +18,7 @@ groups:
           summary: Replica {{ $labels.instance }} has no leader with a quorum.
           runbook: docs/alerts/PalyraNoLeader.md
       - alert: PalyraNotReady
-        expr: palyra_ready == 0
+        expr: palyra_ready == 0 unless palyra_replica_passive == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} could not start again.
           runbook: docs/alerts/PalyraSelfCheckFailing.md
+      - alert: PalyraArchiveFailing
+        expr: palyra_backup_archive_failing == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The continuous backup of leader {{ $labels.instance }} is failing.
+          runbook: docs/alerts/PalyraArchiveFailing.md
       - alert: PalyraClusterHeld
         expr: palyra_cluster_held == 1
         for: 1h

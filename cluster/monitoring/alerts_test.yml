@@ -101,6 +101,18 @@ tests:
               runbook: docs/alerts/PalyraClusterHeld.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_backup_archive_failing{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_backup_archive_failing{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraArchiveFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: critical, job: palyra, instance: bad}
+            exp_annotations:
+              summary: The continuous backup of leader bad is failing.
+              runbook: docs/alerts/PalyraArchiveFailing.md
+  - interval: 1m
+    input_series:
       - {series: 'grpc_server_handled_total{job="palyra",instance="bad",grpc_service="palyra.a",grpc_code="Unavailable"}', values: 0+10x90}
       - {series: 'grpc_server_handled_total{job="palyra",instance="good",grpc_service="palyra.a",grpc_code="Unavailable"}', values: 0+1x90}
       - {series: 'grpc_server_handled_total{job="palyra",instance="bad",grpc_service="palyra.a",grpc_code="NotFound"}', values: 0+90x90}

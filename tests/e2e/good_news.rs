@@ -251,6 +251,9 @@ fn stall_disk(cluster: &mut Healthy) -> bool {
     true
 }
 
+/// The starts of the statements that only a cluster with zones, a standby or an archive makes.
+const NEEDS_OTHER_SETTINGS: [&str; 4] = ["sites ", "* is a standby", "ok zones without", "log archived"];
+
 #[test]
 fn every_statement_of_a_healthy_cluster_has_a_row() {
     let rows = rows();
@@ -264,6 +267,7 @@ fn every_statement_of_a_healthy_cluster_has_a_row() {
         unseen.retain(|row| {
             !DEPENDS_ON_THE_MACHINE
                 .iter()
+                .chain(&NEEDS_OTHER_SETTINGS)
                 .any(|start| row.good.starts_with(start))
         });
         let began = Instant::now();

@@ -1,8 +1,10 @@
 //! Backups and disaster recovery: restores, lost majorities, full disks, and the rollback of an upgrade.
 
+mod archive;
 pub(crate) mod backups;
 mod hold;
 pub(crate) mod majority;
+mod zones;
 
 use palyra_tests::lab::{Lab, wait_for};
 use palyra_tests::node::identity;

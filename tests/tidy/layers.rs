@@ -48,6 +48,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-control",
         &[
+            "palyra-backup",
             "palyra-audit",
             "palyra-bundle",
             "palyra-host",
@@ -70,6 +71,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "palyra-openai",
             "palyra-search",
             "palyra-backup",
+            "palyra-audit",
             "palyra-bundle",
             "palyra-console",
             "palyra-fault",

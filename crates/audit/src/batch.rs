@@ -3,6 +3,8 @@
 //! The receiver's memo holds the hash of the last exported row and the chain hash of each class. Invariants: each batch
 //! starts where the one before it ended; a batch's lines depend only on its range and on which rows are still stored.
 
+use std::collections::BTreeMap;
+
 use palyra_state::journal::{self, Class};
 use palyra_state::limits::SECOND;
 use palyra_state::notify::{self, Body, ClassChain, Enqueue, MemoChange, Message, Receiver, RowRange};
@@ -126,6 +128,42 @@ pub fn render(view: &dyn Read, it: &Receiver, message: &Message) -> Rendered {
         name: format!("{cluster}/notice.jsonl"),
         body: Line::Notice { cluster, event, text }.to_text(),
     }
+}
+
+/// Renders a complete export of the rows after the one with this cursor and hash, without a receiver.
+pub fn export_after(view: &dyn Read, cursor: Cursor, hash: Digest) -> impl Iterator<Item = Rendered> {
+    let mut range = RowRange {
+        last: cursor,
+        last_hash: hash,
+        cluster: backup::cluster_id(view).unwrap_or_default(),
+        ..RowRange::default()
+    };
+    let mut heads = BTreeMap::<Class, Digest>::new();
+    (1..).map_while(move |batch| {
+        let rows = journal::held_after(view, range.last, ROWS_MAX);
+        let last = rows.last()?;
+        let earlier = heads.clone();
+        for row in &rows {
+            let head = heads.entry(Class::of(&row.action)).or_default();
+            *head = journal::extend(*head, row.hash);
+        }
+        let chains = heads.iter().map(|(class, after)| ClassChain {
+            class: class.as_str().to_owned(),
+            before: earlier.get(class).copied().unwrap_or_default(),
+            after: *after,
+        });
+        range = RowRange {
+            after: range.last,
+            last: last.cursor(),
+            after_hash: range.last_hash,
+            last_hash: last.hash,
+            rows: rows.len() as u32,
+            chains: chains.filter(|chain| chain.before != chain.after).collect(),
+            cluster: range.cluster,
+            is_first: batch == 1,
+        };
+        Some(render_rows(view, (cursor.index, batch), &range))
+    })
 }
 
 fn render_rows(view: &dyn Read, (export, batch): (u64, u64), range: &RowRange) -> Rendered {

@@ -9,7 +9,7 @@ mod later;
 mod line;
 mod verify;
 
-pub use batch::{Rendered, next_batch, render};
+pub use batch::{Rendered, export_after, next_batch, render};
 pub use later::{Ending, LaterChanges, LaterRows, Review, Target};
 pub use line::Position;
 pub use verify::{Finding, Kind, Report, Selection, Verifier};

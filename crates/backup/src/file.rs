@@ -141,11 +141,47 @@ impl Writer {
         root: &Root,
         put: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
+        self.write_parts(
+            &mut |part| Ok(Box::new(File::open(dir.join(&part.name))?)),
+            kek,
+            root,
+            put,
+        )
+    }
+
+    /// Writes a file whose only part is read from `source`.
+    ///
+    /// # Errors
+    /// As [`Writer::write`].
+    pub fn write_part(
+        self,
+        source: &mut dyn Read,
+        kek: &Kek,
+        root: &Root,
+        output: &mut dyn Write,
+    ) -> io::Result<()> {
+        let mut source = Some(source);
+        let several = || io::Error::other("the manifest has several parts");
+        self.write_parts(
+            &mut |_| Ok(Box::new(source.take().ok_or_else(several)?)),
+            kek,
+            root,
+            &mut |chunk| output.write_all(&chunk),
+        )
+    }
+
+    fn write_parts<'a>(
+        self,
+        open: &mut dyn FnMut(&Part) -> io::Result<Box<dyn Read + 'a>>,
+        kek: &Kek,
+        root: &Root,
+        put: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let (key, mut count, mut hash) = (key_of(kek, &self.header)?, 0, Context::new(&SHA256));
         hash.update(&self.header);
         put(self.header)?;
         for part in &self.parts {
-            let mut file = File::open(dir.join(&part.name))?;
+            let mut file = open(part)?;
             for length in chunks(part) {
                 let mut chunk = vec![0; length + TAG];
                 let (plain, end) = chunk.split_at_mut(length);
@@ -234,15 +270,17 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// [`Error::WrongKey`], and as [`Reader::verify`]. The caller removes what was written.
     pub fn unpack(self, keys: &Keyring, dir: &Path, read: &mut dyn FnMut(usize)) -> Result<(), Error> {
-        let id = &self.manifest.kek_id;
-        let key = key_of(
-            keys.get(id).ok_or_else(|| Error::WrongKey(id.clone()))?,
-            &self.header,
-        )?;
+        let key = self.key(keys)?;
         // Sync each file on another thread, so that the next file is decrypted in the meantime.
         let (written, unsynced) = std::sync::mpsc::sync_channel::<File>(16);
         let syncing = std::thread::spawn(move || unsynced.iter().try_for_each(|file| file.sync_all()));
-        let unpacked = self.read_all(Some(Unpacking { key, dir, written }), read);
+        let mut files = Files {
+            dir,
+            open: None,
+            written,
+        };
+        let unpacked = self.read_all(Some((key, &mut files)), read);
+        drop(files);
         syncing
             .join()
             .map_err(|_| io::Error::other("the parts were not synced"))??;
@@ -250,33 +288,45 @@ impl<'a> Reader<'a> {
         Ok(File::open(dir)?.sync_all()?)
     }
 
+    /// Verifies the file while writing the bytes of its parts to `output`.
+    ///
+    /// # Errors
+    /// As [`Reader::unpack`]. The caller discards what was written.
+    pub fn decrypt(self, keys: &Keyring, mut output: &mut dyn Write) -> Result<(), Error> {
+        let key = self.key(keys)?;
+        self.read_all(Some((key, &mut output)), &mut |_| {}).map(drop)
+    }
+
+    fn key(&self, keys: &Keyring) -> Result<LessSafeKey, Error> {
+        let id = &self.manifest.kek_id;
+        let kek = keys.get(id).ok_or_else(|| Error::WrongKey(id.clone()))?;
+        Ok(key_of(kek, &self.header)?)
+    }
+
     fn read_all(
         mut self,
-        into: Option<Unpacking<'_>>,
+        mut into: Option<(LessSafeKey, &mut dyn Output)>,
         read: &mut dyn FnMut(usize),
     ) -> Result<Vec<u8>, Error> {
         let (mut count, mut hash) = (0, Context::new(&SHA256));
         hash.update(&self.header);
         let mut buffer = vec![0; CHUNK as usize + TAG];
         for part in &self.manifest.parts {
-            let mut file = into
-                .as_ref()
-                .map(|into| File::create_new(into.dir.join(&part.name)))
-                .transpose()?;
+            if let Some((_, output)) = &mut into {
+                output.begin(part)?;
+            }
             for length in chunks(part) {
                 let chunk = &mut buffer[..length + TAG];
                 self.source.read_exact(chunk)?;
                 hash.update(chunk);
                 read(chunk.len());
-                if let (Some(into), Some(file)) = (&into, &mut file) {
-                    let plain = into
-                        .key
-                        .open_in_place(next_nonce(&mut count), Aad::empty(), chunk);
-                    file.write_all(plain.map_err(|_| Error::Damaged("bytes of it were changed"))?)?;
+                if let Some((key, output)) = &mut into {
+                    let plain = key.open_in_place(next_nonce(&mut count), Aad::empty(), chunk);
+                    output.put(plain.map_err(|_| Error::Damaged("bytes of it were changed"))?)?;
                 }
             }
-            if let (Some(into), Some(file)) = (&into, file) {
-                into.written.send(file).map_err(io::Error::other)?;
+            if let Some((_, output)) = &mut into {
+                output.finish()?;
             }
         }
         let mut trailer = [0; TRAILER];
@@ -296,8 +346,51 @@ impl<'a> Reader<'a> {
     }
 }
 
-struct Unpacking<'a> {
-    key: LessSafeKey,
+/// Receives the decrypted parts, one after the other.
+trait Output {
+    fn begin(&mut self, _: &Part) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn put(&mut self, bytes: &[u8]) -> io::Result<()>;
+
+    fn finish(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Output for &mut dyn Write {
+    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.write_all(bytes)
+    }
+}
+
+/// Writes each part to a file in `dir`, and sends the finished files to `written`.
+struct Files<'a> {
     dir: &'a Path,
+    open: Option<File>,
     written: std::sync::mpsc::SyncSender<File>,
+}
+
+impl Output for Files<'_> {
+    fn begin(&mut self, part: &Part) -> io::Result<()> {
+        self.open = Some(File::create_new(self.dir.join(&part.name))?);
+        Ok(())
+    }
+
+    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let file = self
+            .open
+            .as_mut()
+            .ok_or_else(|| io::Error::other("no part has begun"))?;
+        file.write_all(bytes)
+    }
+
+    fn finish(&mut self) -> io::Result<()> {
+        let file = self
+            .open
+            .take()
+            .ok_or_else(|| io::Error::other("no part has begun"))?;
+        self.written.send(file).map_err(io::Error::other)
+    }
 }

@@ -27,6 +27,44 @@ pub struct Manifest {
     pub contents: Contents,
     /// The database files, in the order in which the backup stores them.
     pub parts: Vec<Part>,
+    /// The kind of the file's content.
+    #[serde(default, skip_serializing_if = "Kind::is_state")]
+    pub kind: Kind,
+}
+
+impl Manifest {
+    /// Returns the manifest with a new salt. Every file needs its own.
+    #[must_use]
+    pub fn with_salt(mut self, fill_random: &mut dyn FnMut(&mut [u8])) -> Manifest {
+        let mut salt = [0; 32];
+        fill_random(&mut salt);
+        self.salt = hex::encode(salt);
+        self
+    }
+}
+
+/// The content of a file in the backup format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    /// A backup of the state.
+    #[default]
+    State,
+    /// A segment of the log archive. [`Manifest::index`] is that of its last entry.
+    Log {
+        /// The index of the first entry.
+        first: u64,
+    },
+    /// The bytes of one blob.
+    Blob,
+}
+
+impl Kind {
+    /// Whether the file is a backup of the state.
+    #[must_use]
+    pub fn is_state(&self) -> bool {
+        *self == Kind::State
+    }
 }
 
 /// The numbers of records in a state.

@@ -1,5 +1,5 @@
 //! The protocol between `palyra` and `palyrad offline`, which opens the database: one JSON line each way. After
-//! [`Request::Restore`], the bytes of the backup follow on standard input.
+//! [`Request::Restore`], the bytes of the backup follow on standard input, unless it is in a store.
 //!
 //! Both programs come from the same release, so this format need not stay compatible.
 
@@ -21,12 +21,14 @@ pub enum Request {
         kek: String,
         /// The settings of the new cluster.
         target: Target,
+        /// The stores to read.
+        sources: Sources,
     },
     /// Inspects data directories. The response is [`Survey`].
     Survey(Vec<PathBuf>),
     /// Creates a cluster from the most up-to-date data directory, if the survey is still accurate. The response is
     /// [`Restored`]. The optional key file text supplies keys that the directories lack.
-    Recover(Survey, Target, Option<String>),
+    Recover(Survey, Target, Option<String>, Sources),
     /// Runs the value of `--kek-command` as a replica will. The response is [`KekOutput`].
     KekCommand {
         /// The command as the user typed it.
@@ -34,6 +36,72 @@ pub enum Request {
         /// The future data directory, in which the command runs. It need not exist.
         dir: PathBuf,
     },
+}
+
+/// The stores that a restore or recovery reads. Each is an absolute path or an `s3://` URL.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Sources {
+    /// `None` if standard input has the backup.
+    pub backup: Option<StoredBackup>,
+    /// The store with the log archive.
+    pub log: Option<String>,
+    /// The store that may have copies of blobs.
+    pub blobs: Option<String>,
+    /// The time of the last entry to replay, in Unix milliseconds.
+    pub until_ms: Option<u64>,
+    /// The access to the buckets.
+    pub s3: S3Access,
+}
+
+/// A backup that `palyrad` reads by itself.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StoredBackup {
+    /// The store.
+    pub store: String,
+    /// The file's name. `None` selects the newest scheduled backup.
+    pub name: Option<String>,
+}
+
+/// The address of an S3 service and its keys. It does not implement `Debug`, because it holds secrets.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields have the names of the options")]
+pub struct S3Access {
+    pub endpoint: String,
+    pub region: String,
+    pub virtual_host: bool,
+    pub access_key: String,
+    pub secret_key: String,
+    pub session_token: String,
+    pub ca: String,
+}
+
+/// The result of replaying a log archive.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Replay {
+    /// The store.
+    pub source: String,
+    /// The index of the state before the replay.
+    pub from_index: u64,
+    /// The highest index in the store.
+    pub store_index: u64,
+    /// The number of applied entries.
+    pub entries: u64,
+    /// How long reading and applying them took.
+    pub duration_ms: u64,
+    /// Whether later entries were left out on request.
+    pub stopped_early: bool,
+    /// Why confirmed changes may be lost.
+    pub problem: Option<String>,
+    /// The directory with an audit export of the entries that were left out.
+    pub audit_export: Option<PathBuf>,
+}
+
+impl Replay {
+    /// Whether the state has everything that the archive is known to have had.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        !self.stopped_early && self.problem.is_none()
+    }
 }
 
 /// The response to [`Request::KekCommand`]. It does not implement `Debug`, because it holds a KEK.
@@ -127,6 +195,12 @@ pub struct Restored {
     pub notes: Vec<String>,
     /// The blobs whose bytes the new cluster lacks, by holder.
     pub missing_blobs: Vec<MissingBlobs>,
+    /// The number of blobs whose bytes were restored.
+    #[serde(default)]
+    pub restored_blobs: u64,
+    /// The replay of the log archive, if there was one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replay: Option<Replay>,
 }
 
 /// The blobs of one holder whose bytes a restored cluster lacks.
@@ -162,6 +236,12 @@ pub struct Survey {
     pub may_lose_writes: bool,
     /// The number of entries that were reported as committed but are missing from the best log.
     pub known_lost_entries: u64,
+    /// The store in which the cluster archived its log, according to the best directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<String>,
+    /// Whether the best directory is that of a standby or a spare.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_standby: bool,
 }
 
 /// A report on one data directory.

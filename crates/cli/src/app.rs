@@ -53,7 +53,7 @@ pub(crate) fn main() -> ExitCode {
         if let Some(words) = short_ids::expand(&cli.global, &words, &matches).await? {
             cli.command = read(&args::tree().get_matches_from(words)).command;
         }
-        run(cli).await
+        crate::shared::endings::conclude(run(cli).await)
     })
 }
 

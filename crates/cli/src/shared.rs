@@ -7,6 +7,7 @@ pub(crate) mod bearer;
 pub(crate) mod bulk;
 pub(crate) mod describe;
 pub(crate) mod dry_run;
+pub(crate) mod endings;
 pub(crate) mod features;
 pub(crate) mod files;
 pub(crate) mod forward;

@@ -4,6 +4,7 @@
 //! The submodules contain the methods that have logic of their own. All unary calls share one retry loop, and return
 //! the errors of [`crate::Pool::call`].
 
+mod archive;
 mod artifacts;
 mod backup;
 mod browsers;

@@ -39,6 +39,8 @@ pub struct Client {
     read: ReadOptions,
     /// See [`Client::without_failed_results`].
     pub(crate) omits_failed_results: bool,
+    /// See [`Client::on_ending`].
+    pub(crate) on_ending: Option<fn(palyra_proto::common::v1::WriteInfo)>,
 }
 
 impl Client {
@@ -91,6 +93,7 @@ impl Client {
             timeout: DEFAULT_TIMEOUT,
             read: ReadOptions::default(),
             omits_failed_results: false,
+            on_ending: None,
         }
     }
 

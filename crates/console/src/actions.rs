@@ -10,13 +10,14 @@ pub(crate) mod rollout;
 pub(crate) mod table;
 mod targets;
 
+use palyra_proto::calls;
 use palyra_types::Id;
 use palyra_types::Role;
 use palyra_types::labels::Changes;
 
 use crate::pages;
 use crate::params::Params;
-use crate::view::{Body, Button, Field, Form, Page, Section, Span};
+use crate::view::{Body, Button, Field, Form, Page, Section, Span, text};
 use crate::visit::{Failure, Result, Visit, refusal};
 use crate::words::{quoted, visible};
 use results::Then;
@@ -192,8 +193,28 @@ impl Action {
             request = with_label_changes(&request)?;
         }
         request = request.and("request_id", given.get("request_id"));
-        self.then
-            .outcome(visit, self, given, visit.calls.call(self.call, request).await?)
+        let answer = visit.calls.call(self.call, request).await?;
+        let outcome = self.then.outcome(visit, self, given, answer.clone())?;
+        Ok(self.warn_if_unconfirmed(&answer, outcome))
+    }
+
+    /// Adds a warning to the outcome if the call has ended an access, and the log archive has not confirmed that.
+    fn warn_if_unconfirmed(&self, answer: &[u8], outcome: Outcome) -> Outcome {
+        let path = calls::ENDINGS
+            .iter()
+            .find(|path| path.rsplit('.').next() == Some(self.call));
+        let write = path.and_then(|path| calls::encoded_ending(path, answer));
+        let Some((cause, _)) = write.and_then(|write| write.archival().problem()) else {
+            return outcome;
+        };
+        let mut page = match outcome {
+            Outcome::Page(page) => page,
+            Outcome::Redirect(_) => Page::new(self.area(), self.label, Vec::new(), Vec::new()).still(),
+        };
+        let line = format!("The change is in effect, but {cause}. The loss of all replicas could undo it.");
+        let warning = Section::note("Not confirmed", "warn", vec![text(line)]);
+        page.sections.insert(0, warning.command("palyra backup status"));
+        Outcome::Page(page)
     }
 
     /// Shows the submitted form again with the error. The form reuses its request id if the error is retryable or the

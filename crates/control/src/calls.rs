@@ -70,7 +70,10 @@ macro_rules! route {
                 let answer = async {
                     let (own, caller) = control.admit_call(&origin.peer, $access)?;
                     let _permit = own.enter_call(&caller, stringify!($method))?;
-                    let reply = own.$method(&caller, request).await?;
+                    let mut reply = own.$method(&caller, request).await?;
+                    if let Some(write) = palyra_proto::calls::ending($path, &mut reply) {
+                        control.confirm_ending(write).await;
+                    }
                     // The caller may have lost a team while the call waited.
                     if $effect == "reads" && $access.teams != ForTeams::Own {
                         own.check_teams(&caller)?;

@@ -2,6 +2,7 @@
 
 pub(crate) mod acks;
 pub(crate) mod admission;
+pub(crate) mod archive;
 pub(crate) mod arrivals;
 pub(crate) mod backups;
 pub(crate) mod blob_store;

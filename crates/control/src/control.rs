@@ -8,6 +8,7 @@ mod envelope;
 pub(crate) mod handle;
 mod health;
 mod level;
+mod reads;
 mod screen;
 pub(crate) mod settings;
 
@@ -19,13 +20,12 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use palyra_pki::{Authority, Kek, TrustBundle, TrustDomain};
 use palyra_platform as platform;
-use palyra_proto::common::v1::{Consistency, ReadInfo, ReadOptions, WriteInfo};
+use palyra_proto::common::v1::WriteInfo;
 use palyra_replica::{ProposeError, Replica, View};
 use palyra_state::teams::Teams;
 use palyra_state::{Actor, Command, Envelope, Id, Read, Reply, ca};
 use tokio::sync::{Semaphore, watch};
 
-use crate::base::convert::millis;
 use crate::base::error::{Error, Refusal};
 use crate::base::limits::{COMMITS, Limits, Timings};
 use crate::components::admission::Admission;
@@ -144,6 +144,8 @@ struct Inner {
     leaving: Leaving,
     endpoint_cache: EndpointCache,
     draining: AtomicBool,
+    /// Whether the session watchdog has just found that this replica is not passive.
+    is_known_active: AtomicBool,
     disk: watch::Sender<DiskReport>,
     defects: watch::Sender<Vec<Defect>>,
     /// The cluster's feature level when it was last checked. The real level may be higher, but never lower.
@@ -226,6 +228,7 @@ impl Control {
         enforced: watch::Sender<u64>;
         endpoint_cache: EndpointCache;
         leaving: Leaving;
+        is_known_active: AtomicBool;
     }
 
     pub(crate) fn replica(&self) -> &Replica {
@@ -292,6 +295,7 @@ impl Control {
                 leaving: Leaving::default(),
                 endpoint_cache: EndpointCache::default(),
                 draining: AtomicBool::new(false),
+                is_known_active: AtomicBool::new(false),
                 disk: watch::Sender::default(),
                 defects: watch::Sender::default(),
                 level: AtomicU32::new(0),
@@ -484,6 +488,7 @@ impl Control {
             unchanged: settings::is_setting(name)
                 && !committed.duplicate
                 && Box::pin(self.wrote_no_row(committed.index)).await,
+            ..WriteInfo::default()
         };
         Ok(Written {
             index: committed.index,
@@ -517,62 +522,6 @@ impl Control {
     /// Checks for recent quorum contact after a write. Because the write is committed, a failure is `Error::Unknown`.
     pub(crate) fn fresh_after(&self, receipt: Receipt) -> Result<(), Error> {
         self.check_fresh().map_err(|_| receipt.unknown())
-    }
-
-    /// Waits until this replica has applied `index`.
-    pub(crate) async fn arrived(&self, index: u64) -> Result<(), Error> {
-        let limit = self.timings().call_timeout;
-        if self.replica().wait_applied(index, limit).await {
-            return Ok(());
-        }
-        Err(self.stale())
-    }
-
-    /// Returns a view of the state with the requested consistency. Default: linearizable.
-    ///
-    /// Fails with [`Error::Unavailable`] if a linearizable read finds no leader, and with [`Error::Stale`] if
-    /// `min_index` is not applied in time.
-    pub async fn read(&self, options: Option<ReadOptions>) -> Result<(View, ReadInfo), Error> {
-        let options = options.unwrap_or_default();
-        if options.consistency() != Consistency::Local {
-            self.barrier().await?;
-        }
-        if options.min_index > 0 {
-            self.arrived(options.min_index).await?;
-        }
-        let view = self.replica().view();
-        let info = self.read_info(view.index());
-        Ok((view, info))
-    }
-
-    pub(crate) fn read_info(&self, index: u64) -> ReadInfo {
-        ReadInfo {
-            index,
-            served_by: self.replica_id(),
-            age_ms: millis(self.quorum_age()),
-        }
-    }
-
-    /// A read barrier: afterwards, a local view includes everything that was committed before this call.
-    pub(crate) async fn barrier(&self) -> Result<(), Error> {
-        let confirmed = self
-            .replica()
-            .read_barrier_within(self.timings().call_timeout)
-            .await;
-        confirmed.map(drop).map_err(|_| Error::Unavailable {
-            leader_hint: self.replica().leader(),
-        })
-    }
-
-    fn stale(&self) -> Error {
-        Error::Stale {
-            age_ms: millis(self.quorum_age()),
-        }
-    }
-
-    /// Returns the time since a quorum last confirmed this replica's state, or `Duration::MAX` if none ever did.
-    pub(crate) fn quorum_age(&self) -> Duration {
-        self.replica().quorum_age().unwrap_or(Duration::MAX)
     }
 
     /// Returns the root CAs that nodes and operators should trust. Fails with [`Error::Unavailable`] before bootstrap.

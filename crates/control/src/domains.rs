@@ -12,18 +12,22 @@ pub(crate) mod transfers;
 
 /// The replicas themselves: bootstrap, membership, status, backups and diagnostics.
 pub(crate) mod cluster {
+    pub(crate) mod archive;
     pub(crate) mod backup;
     pub(crate) mod bootstrap;
     pub(crate) mod debug;
     pub(crate) mod defects;
+    mod drill;
     mod hold;
     pub(crate) mod join;
     pub(crate) mod other_cluster;
     pub(crate) mod peers;
+    mod placement;
     pub(crate) mod removal;
     pub(crate) mod slow_faults;
     pub(crate) mod status;
     pub(crate) mod wall_time;
+    mod zones;
 }
 
 /// Authentication: operators, devices, their certificates and tokens, and the CA.

@@ -1,9 +1,11 @@
 //! Starts the control plane and the core's background loops, which run until the replica stops.
 
+mod archive;
 mod ends;
 mod feed;
 mod journal;
 mod keks;
+mod membership;
 mod reconcile;
 mod rollouts;
 mod sweep;
@@ -62,6 +64,7 @@ impl Control {
         run_vital("the results of rollouts", control.clone().report_results());
         run_vital("the journal loop", control.clone().keep_journal());
         run_vital("the reconciler of members", control.clone().reconcile());
+        run_vital("the drills", control.clone().follow_drills());
         run_vital("the CA loop", control.clone().keep_authorities());
         run_vital("the rekey loop", control.clone().keep_keks());
         control

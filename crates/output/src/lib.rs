@@ -116,6 +116,9 @@ pub struct Source {
     /// Whether the command found its settings already set, and so changed nothing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unchanged: bool,
+    /// For a write that can end an access: whether the log archive has confirmed it. `None` without an archive.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archived: Option<bool>,
 }
 
 impl Source {
@@ -138,8 +141,7 @@ impl From<Option<ReadInfo>> for Source {
             index: read.index,
             age_ms: Some(read.age_ms),
             served_by: read.served_by,
-            duplicate: None,
-            unchanged: false,
+            ..Source::default()
         }
     }
 }
@@ -153,6 +155,7 @@ impl From<Option<WriteInfo>> for Source {
             served_by: write.served_by,
             duplicate: Some(write.duplicate),
             unchanged: write.unchanged,
+            archived: (write.archival != 0).then(|| write.archival().problem().is_none()),
         }
     }
 }
@@ -568,6 +571,7 @@ mod tests {
             served_by: 1,
             duplicate: true,
             unchanged: false,
+            ..WriteInfo::default()
         });
         let text = out(Format::Json)
             .render(&One {

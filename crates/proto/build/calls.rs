@@ -12,6 +12,7 @@ struct Output {
     methods: String,
     methods_without_request: String,
     mutations: BTreeSet<String>,
+    endings: String,
 }
 
 /// The options of one row of `calls.txt`. That file explains each option.
@@ -25,6 +26,7 @@ struct Options<'a> {
     wait_seconds: u64,
     teams: Option<&'a str>,
     devices: bool,
+    ends_access: bool,
 }
 
 /// Returns the Rust code for `table`, or an error that names the invalid line.
@@ -60,6 +62,7 @@ pub(crate) fn generate(table: &str, pool: &DescriptorPool) -> Result<String, Str
         String::from_iter(output.mutations)
     );
     Ok(output.constants
+        + &format!("endings! {{ {} }}\n", output.endings)
         + &list_macro("with_routes", &output.routes)
         + &list_macro("with_client_methods", &client))
 }
@@ -72,6 +75,7 @@ fn parse_options<'a>(words: &[&'a str]) -> Option<Options<'a>> {
             ("teams", "view") => options.teams = Some("View"),
             ("teams", "own") => options.teams = Some("Own"),
             ("devices", "") => options.devices = true,
+            ("ends-access", "") => options.ends_access = true,
             ("manual", "") => options.manual = true,
             ("client", name) => options.client = Some(name),
             ("no-request", "") => options.no_request = true,
@@ -121,6 +125,9 @@ impl Output {
             options.overwrite_read,
             options.wait_seconds,
         );
+        if options.ends_access {
+            self.endings += &format!("{path:?} crate::{response};\n");
+        }
         if has("request_id") {
             self.mutations.insert(format!("$crate::{request};\n"));
         }

@@ -3,10 +3,12 @@
 //! These are wire types only. The state machine's durable records are separate types in `palyra-state`.
 #![allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]
 
+mod archival;
 pub mod calls;
 mod codec;
 mod deployment_fallbacks;
 pub mod failed_results;
+mod placement;
 
 macro_rules! package {
     ($name:ident, $package:literal) => {

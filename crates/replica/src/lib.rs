@@ -10,6 +10,7 @@
 //! Directories: `raft` (drives openraft), `store` (log, state machine, snapshots), `cache`, `net` and [`transport`]
 //! (peer protocol), `request` (writes, reads, feeds), `safety` (rollback, divergence, staleness, time).
 
+pub mod archive;
 mod cache;
 mod config;
 pub mod inspect;
@@ -369,6 +370,14 @@ impl Replica {
     /// [`MemberError`].
     pub fn demote(&self, id: u64) -> BoxFuture<'_, Result<(), MemberError>> {
         self.core.demote(id).boxed()
+    }
+
+    /// As leader: moves the vote of `voter` to `learner` in one change, so that the voters never become fewer.
+    ///
+    /// # Errors
+    /// [`MemberError`].
+    pub fn move_vote(&self, voter: u64, learner: u64) -> BoxFuture<'_, Result<(), MemberError>> {
+        self.core.move_vote(voter, learner).boxed()
     }
 
     /// As leader: removes another voter or learner from the group.

@@ -21,7 +21,10 @@ use crate::store::meta::{self, Applied, Identity, OpenError};
 use crate::store::view::{Generation, Overlay, disk_key};
 
 /// A key that sorts after all log and metadata keys.
-const END: [u8; 9] = [u8::MAX; 9];
+pub(crate) const END: [u8; 9] = [u8::MAX; 9];
+
+/// The size at which a batch of changes is written. It is far below the engine's limit.
+const BATCH_BYTES: usize = 4 << 20;
 
 /// The Raft progress stored in a replica's database.
 #[derive(Clone, Debug, Default)]
@@ -103,7 +106,7 @@ pub fn reach(engine: &dyn Engine) -> Result<Reach, OpenError> {
     Ok(reach)
 }
 
-fn batch_of(writes: Writes, applied: &Applied) -> Batch {
+fn batch_of(writes: impl IntoIterator<Item = (Vec<u8>, Option<Bytes>)>, applied: &Applied) -> Batch {
     let mut batch = Batch::new();
     for (key, value) in writes {
         let key = disk_key(applied.generation, &key);
@@ -114,6 +117,21 @@ fn batch_of(writes: Writes, applied: &Applied) -> Batch {
     }
     meta::put_applied(&mut batch, applied);
     batch
+}
+
+/// Writes changes of any size, in several batches.
+pub(crate) fn write_state(engine: &dyn Engine, writes: Writes, applied: &Applied) -> Result<(), OpenError> {
+    let mut pending = Vec::new();
+    let mut bytes = 0;
+    for (key, value) in writes {
+        bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
+        pending.push((key, value));
+        if bytes >= BATCH_BYTES {
+            engine.write(batch_of(std::mem::take(&mut pending), applied))?;
+            bytes = 0;
+        }
+    }
+    Ok(engine.write(batch_of(pending, applied))?)
 }
 
 /// Applies every log entry, even those not known to be committed, because the lost leader may have acknowledged them.
@@ -160,11 +178,7 @@ pub fn refound(
         membership: StoredMembership::new(Some(last), members),
         generation: meta::load_applied(engine)?.generation,
     };
-    // Use several batches, because there is a write for each piece of unfinished work.
-    let mut writes = writes.into_iter().peekable();
-    while writes.peek().is_some() {
-        engine.write(batch_of(writes.by_ref().take(256).collect(), &applied))?;
-    }
+    write_state(engine, writes, &applied)?;
     let mut batch = Batch::new();
     batch.delete_range(Family::Log, Vec::new(), END.to_vec());
     batch.delete_range(Family::Meta, Vec::new(), END.to_vec());

@@ -11,6 +11,7 @@ mod dispatches;
 mod egress;
 mod levels;
 mod ownership;
+mod placement;
 mod policy;
 mod records;
 mod replies;
@@ -79,6 +80,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     approvals::commands(&mut all);
     approvals::shapes(&mut all);
     backup::samples(&mut all);
+    placement::samples(&mut all);
     rights::samples(&mut all);
     ownership::samples(&mut all);
     time::samples(&mut all);

@@ -35,6 +35,7 @@ mod memory;
 mod models;
 mod notify;
 mod owners;
+mod placement;
 mod ports;
 mod props;
 mod public_address;

@@ -298,14 +298,16 @@ fn random_test_histories_cover_every_command_and_outcome() {
             *seen.entry(name).or_default() += 1;
         }
     }
-    // The repairs have their own histories in `time_jumps` and `hold`, and end-to-end tests.
+    // These have their own histories in `time_jumps`, `hold` and `placement`, and end-to-end tests.
     let elsewhere = [
         "cluster.genesis",
         "cluster.reset_time",
         "ca.extend_root",
         "backup.open",
     ];
-    let commands = Command::ALL.iter().filter(|name| !elsewhere.contains(name));
+    let commands = Command::ALL
+        .iter()
+        .filter(|name| !elsewhere.contains(name) && !crate::kit::placement::COMMANDS.contains(name));
     let wanted = commands.chain(ROWS);
     let missing: Vec<_> = wanted.filter(|name| !seen.contains_key(**name)).collect();
     assert!(

@@ -135,6 +135,12 @@ features! {
     BundleHealth = 7,
     /// A restored cluster can be held until its new admin opens it.
     Hold = 7,
+    /// A backup schedule may archive the log and copy blobs.
+    Archive = 7,
+    /// Replicas have zones and kinds, and a spare replaces a dead voter.
+    Placement = 7,
+    /// An admin can cut replicas off for a limited time.
+    Drills = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

@@ -142,6 +142,7 @@ pub(crate) fn invite(name: &str) -> [Envelope; 2] {
         secret_key_sealed: Bytes::from_static(b"sealed"),
         name: name.into(),
         ttl_ms: 0,
+        settings: None,
     };
     let allocate = cluster::AllocateReplica {
         token_id,

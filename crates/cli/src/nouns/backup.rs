@@ -5,6 +5,7 @@ pub(crate) mod offline;
 pub(crate) mod recover;
 mod restore;
 pub(crate) mod schedule;
+mod sources;
 
 use std::path::PathBuf;
 
@@ -44,18 +45,20 @@ pub(crate) enum Verb {
     /// Create the data directory of a new cluster from a backup. Does not start the replica
     #[command(
         after_help = "Example:\n  palyra backup restore monday.backup --kek kek.key --dry-run\n  \
-        palyra backup restore monday.backup --kek kek.key --data-dir r1 --name r1"
+        palyra backup restore monday.backup --kek kek.key --data-dir r1 --name r1\n  \
+        palyra backup restore s3://backups/palyra --log s3://backups/palyra --kek kek.key --data-dir r1"
     )]
-    Restore(restore::Restore),
+    Restore(Box<restore::Restore>),
     /// Show the newest backup, the last test restore and the backup schedule
     #[command(visible_aliases = ["ls", "list"], after_help = "Example:\n  palyra backup status")]
     Status,
     /// Schedule automatic backups, and wait for the first one
     #[command(
         after_help = "Example:\n  palyra backup schedule --every 1h --to /var/backups/palyra\n  \
-        palyra backup schedule --every 1h --to s3://backups/palyra --keep 48\n  palyra backup schedule --off"
+        palyra backup schedule --every 1h --to s3://backups/palyra --keep 48 --log --blobs\n  \
+        palyra backup schedule --off"
     )]
-    Schedule(schedule::Schedule),
+    Schedule(Box<schedule::Schedule>),
 }
 
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
@@ -65,6 +68,6 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Verify { file, kek } => file::verify(global, &file, kek.as_deref()).await,
         Verb::Restore(options) => restore::run(global, &options),
         Verb::Status => schedule::status(global).await,
-        Verb::Schedule(options) => schedule::set(global, options).await,
+        Verb::Schedule(options) => schedule::set(global, *options).await,
     }
 }

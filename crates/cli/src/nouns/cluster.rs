@@ -1,11 +1,13 @@
 //! `palyra cluster`: bootstrap, status and membership.
 
+mod drill;
 pub(crate) mod fleet;
 pub(crate) mod init;
 mod join_tokens;
 mod open;
 pub(crate) mod quorum;
 mod replace;
+mod settings;
 mod status;
 pub(crate) mod upgrade;
 
@@ -14,7 +16,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use palyra_client::{Class, Client};
-use palyra_proto::cluster::v1::{MintJoinTokenRequest, MintJoinTokenResponse, RemoveReplicaRequest};
+use palyra_proto::cluster::v1::{
+    MintJoinTokenRequest, MintJoinTokenResponse, RemoveReplicaRequest, ReplicaSettings,
+};
 use serde::Serialize;
 
 use crate::shared::failure::{Failure, Result};
@@ -38,7 +42,7 @@ pub(crate) enum Verb {
     #[command(
         after_help = "Example:\n  palyra cluster recover r1\n  palyra cluster recover r1 --data-dir r1-new"
     )]
-    Recover(crate::nouns::backup::recover::Recover),
+    Recover(Box<crate::nouns::backup::recover::Recover>),
     /// End the hold of a restored cluster. With an audit export, first repeat the revocations made after the backup
     #[command(
         after_help = "Example:\n  palyra cluster open --audit-export audit --dry-run\n  \
@@ -75,7 +79,18 @@ pub(crate) enum Verb {
         /// How long the token is valid, from 30s to 24h. Default: 1h
         #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
         ttl: Option<Duration>,
+        #[command(flatten)]
+        settings: settings::Options,
     },
+    /// Set a replica's availability zone, kind, or preference for leadership
+    #[command(after_help = "Example:\n  palyra cluster set r1 --az a --prefer-leader\n  \
+                      palyra cluster set r4 --az b --kind standby")]
+    Set(settings::Set),
+    /// Cut replicas off for a limited time, and measure the effect on writes and nodes
+    #[command(after_help = "Example:\n  palyra cluster drill --az a --for 60s\n  \
+                      palyra cluster drill --replica r2 --for 20s\n\n\
+                      Exits with 14 if a write was lost, or if writes, nodes or replicas did not return in time.")]
+    Drill(drill::Args),
     /// Transfer the Raft leadership to another replica
     #[command(
         after_help = "Example:\n  palyra cluster transfer-leader --to r2\n  palyra cluster transfer-leader"
@@ -151,13 +166,19 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Ls => status::list(global, &session).await?,
         Verb::Status { watch: true } => status::watch(global, &session).await?,
         Verb::Init(_) | Verb::Recover(_) | Verb::Status { .. } => status::once(global, &session).await?,
-        Verb::JoinToken { verb, name, ttl } => match verb {
-            None => join_token(global, &session, name.unwrap_or_default(), ttl).await?,
-            Some(verb) if name.is_none() && ttl.is_none() => {
+        Verb::JoinToken {
+            verb,
+            name,
+            ttl,
+            settings,
+        } => match verb {
+            None => join_token(global, &session, name.unwrap_or_default(), ttl, &settings).await?,
+            Some(verb) if name.is_none() && ttl.is_none() && settings.to_wire().is_none() => {
                 join_tokens::run(global, &session.client, verb).await?
             }
             Some(_) => {
-                let message = "--name and --ttl create a new token, and cannot be used with ls or revoke";
+                let message = "--name, --ttl and a replica's settings create a new token, and \
+                               cannot be used with ls or revoke";
                 return Err(Failure::usage(message, "palyra cluster join-token --help"));
             }
         },
@@ -165,6 +186,8 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::RemoveReplica { replica, force } => {
             remove_replica(global, &session.client, &replica, force).await?
         }
+        Verb::Set(args) => settings::set(global, &session.client, &args).await?,
+        Verb::Drill(args) => drill::run(global, &session.client, &args).await?,
         Verb::Open(args) => open::run(global, &session.client, &args).await?,
         Verb::Replace(args) => replace::run(global, &session.client, &args).await?,
         Verb::Upgrade(upgrade::Verb::Status) => upgrade::status(global, &session).await?,
@@ -198,11 +221,16 @@ async fn mint(
     client: &Client,
     name: &str,
     ttl: Option<Duration>,
+    settings: Option<ReplicaSettings>,
 ) -> Result<MintJoinTokenResponse> {
+    if settings.is_some() {
+        settings::require_support(client).await?;
+    }
     let request = MintJoinTokenRequest {
         request_id: global.request_id(),
         name: name.to_owned(),
         ttl_ms: ttl.map_or(0, millis),
+        settings,
     };
     let answer = client.mint_join_token(request).await?;
     if answer.token.is_empty() {
@@ -217,8 +245,14 @@ async fn mint(
     Ok(answer)
 }
 
-async fn join_token(global: &Global, session: &Session, name: String, ttl: Option<Duration>) -> Result {
-    let answer = mint(global, &session.client, &name, ttl).await?;
+async fn join_token(
+    global: &Global,
+    session: &Session,
+    name: String,
+    ttl: Option<Duration>,
+    settings: &settings::Options,
+) -> Result {
+    let answer = mint(global, &session.client, &name, ttl, settings.to_wire()).await?;
     let expires_at = Moment(answer.expires_at_ms);
     let token = Token {
         token: &answer.token,
@@ -300,7 +334,7 @@ pub(crate) async fn replica_id(client: &Client, replica: &str) -> Result<u64> {
     let replicas = client.status().await?.replicas;
     let found = replicas
         .iter()
-        .find(|known| known.name == replica && known.status != "removed");
+        .find(|known| known.name.eq_ignore_ascii_case(replica.trim()) && known.status != "removed");
     found.map(|known| known.id).ok_or_else(|| {
         let names: Vec<&str> = replicas.iter().map(|known| known.name.as_str()).collect();
         let message = format!(

@@ -122,7 +122,9 @@ impl Global {
         if self.no_failed_results {
             client = client.without_failed_results();
         }
-        client.at_least(self.min_index)
+        client
+            .at_least(self.min_index)
+            .on_ending(crate::shared::endings::observe)
     }
 }
 

@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use palyra_host::text;
+use palyra_pki::layout;
 
 use crate::shared::failure::{Failure, Result};
 use crate::shared::output::note;
 
 /// The location of a store and its keys. The usual AWS variables supply the defaults.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct S3Options {
     /// The URL of the S3-compatible store. Default: AWS S3
     #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL")]
@@ -49,6 +50,31 @@ pub(crate) fn is_bucket(target: &str) -> bool {
 
 fn read(path: &Path) -> Result<String> {
     text::read_argument(path, text::MAX).map_err(|error| Failure::file("read", path, &error))
+}
+
+/// Returns the certificates in the file of `--s3-ca`, which may also contain the server's private key.
+pub(crate) fn read_ca(path: Option<&Path>) -> Result<String> {
+    let Some(path) = path else {
+        return Ok(String::new());
+    };
+    let found = layout::certificates_from_pem(&read(path)?).filter(|found| !found.is_empty());
+    let message = format!("{} contains no certificate in PEM", path.display());
+    let found = found.ok_or_else(|| Failure::usage(message, "give the CA's certificate to --s3-ca"))?;
+    Ok(layout::certificates_to_pem(&found))
+}
+
+impl Store {
+    /// Fails unless both keys are given.
+    pub(crate) fn check_keys(&self) -> Result {
+        if self.access_key.is_empty() || self.secret_key.is_empty() {
+            let next = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+            return Err(Failure::usage(
+                "a bucket needs an access key and its secret",
+                next,
+            ));
+        }
+        Ok(())
+    }
 }
 
 impl S3Options {

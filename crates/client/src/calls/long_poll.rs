@@ -138,7 +138,7 @@ impl Client {
 
     /// Makes a long-poll call, setting the request's `wait_ms` to the remaining time before each attempt. Never sets it
     /// below `min_ms`, because 0 has a special meaning in some calls.
-    pub(super) async fn long_poll<Q: Message + Clone, A: Message + Default>(
+    pub(super) async fn long_poll<Q: Message + Clone, A: Message + Default + 'static>(
         &self,
         mut call: Call<Q, A>,
         mut request: Q,

@@ -32,7 +32,7 @@ pub(super) struct Plan {
 
 impl Client {
     /// Makes a call: as a mutation if its request has a request id field, and otherwise as a read.
-    pub(super) async fn call<Q: Message, A: Message + Default>(
+    pub(super) async fn call<Q: Message, A: Message + Default + 'static>(
         &self,
         call: Call<Q, A>,
         mut request: Q,
@@ -42,7 +42,7 @@ impl Client {
     }
 
     /// Makes a call that must not be applied twice and has no request id. One attempt may use the whole timeout.
-    pub(super) async fn call_once<Q: Message, A: Message + Default>(
+    pub(super) async fn call_once<Q: Message, A: Message + Default + 'static>(
         &self,
         call: Call<Q, A>,
         request: Q,
@@ -85,7 +85,7 @@ impl Client {
     }
 
     /// Sends a call and decodes its response. `encode` returns the request of each attempt.
-    pub(super) async fn send<A: Message + Default>(
+    pub(super) async fn send<A: Message + Default + 'static>(
         &self,
         plan: Plan,
         encode: &(dyn Fn() -> Vec<u8> + Sync),
@@ -93,10 +93,15 @@ impl Client {
         let response = OnceLock::new();
         let path = plan.path;
         let decode = |bytes| A::decode(self.as_asked(path, bytes)).map(|message| drop(response.set(message)));
+        let began = tokio::time::Instant::now();
         self.send_bytes(plan, encode, &decode).await?;
-        Ok(response
+        let mut response = response
             .into_inner()
-            .expect("a successful call has decoded a response"))
+            .expect("a successful call has decoded a response");
+        if let Some(write) = palyra_proto::calls::ending(path, &mut response) {
+            self.await_archival(write, began).await;
+        }
+        Ok(response)
     }
 
     /// Applies [`Client::without_failed_results`] to the encoded response of the call at `path`.

@@ -235,7 +235,7 @@ pub(super) async fn submit(visit: &Visit<'_>, action: &Action, given: &Params) -
         "policy" | "egress" => review::submit(visit, action, given).await,
         "deployments" => deployment::submit(visit, action, given).await,
         "notifications" => receiver::save(visit, action, given).await,
-        _ => models::save(visit, action, given).await.map(Outcome::Redirect),
+        _ => models::save(visit, action, given).await,
     };
     let failure = match saved {
         Ok(outcome) => return Ok(outcome),

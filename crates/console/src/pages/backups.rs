@@ -31,10 +31,11 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     };
     let it = status.schedule.as_ref();
     let head = vec![
-        Span::State("bad", "failing".to_owned()).when(!status.failure.is_empty()),
-        // The console never accepts the keys of a bucket.
+        Span::State("bad", "failing".to_owned())
+            .when(!status.failure.is_empty() || archive_problem(&status).is_some()),
+        // The console never accepts the keys of a bucket, and its form would turn the archive off.
         guarded(action::SCHEDULE_BACKUPS.button_with(visit, &it.map(form_values).unwrap_or_default()))
-            .when(it.is_none_or(|it| !it.target.starts_with("s3://"))),
+            .when(it.is_none_or(|it| !it.target.starts_with("s3://") && !it.log && !it.blobs)),
         guarded(action::STOP_BACKUPS.button(visit, "")).when(it.is_some()),
     ];
     Ok(Page::new("backups", "Backups", head, sections))
@@ -47,6 +48,10 @@ fn form_values(it: &BackupSchedule) -> Params {
         .and("trial_every_ms", it.trial_every_ms)
 }
 
+fn archive_problem(status: &BackupStatus) -> Option<&str> {
+    Some(status.archive.as_ref()?.problem.as_str()).filter(|problem| !problem.is_empty())
+}
+
 fn problems(status: &BackupStatus) -> Vec<Note> {
     let failed = match status.failed_step.as_str() {
         "trial" => "The last backup is stored, but its trial restore failed:",
@@ -57,6 +62,13 @@ fn problems(status: &BackupStatus) -> Vec<Note> {
     if !status.failure.is_empty() {
         let line = vec![text(failed), text(&status.failure)];
         notes.push(Note::new("bad", line, vec![time(status.scheduled_at_ms)]));
+    }
+    if let Some(cause) = archive_problem(status) {
+        notes.push(Note::new(
+            "bad",
+            vec![text("The continuous backup is failing:"), text(cause)],
+            Vec::new(),
+        ));
     }
     if status.kek_unexported && (status.schedule.is_some() || status.newest.is_some()) {
         let cause = "The key that decrypts new backups exists only on the replicas. Keep a copy elsewhere:";
@@ -92,12 +104,29 @@ fn schedule(status: &BackupStatus) -> Section {
     } else {
         time(status.next_at_ms)
     };
+    let archive = status.archive.clone().unwrap_or_default();
+    let log = match (it.log, archive.index, archive.lag_entries) {
+        (false, ..) => "off".to_owned(),
+        (true, 0, _) => "not archived yet".to_owned(),
+        (true, index, 0) => format!("up to index {index}, no lag"),
+        (true, index, _) => format!(
+            "up to index {index}, {} behind",
+            duration(archive.lag_ms.max(1_000))
+        ),
+    };
+    let blobs = if it.blobs && !status.held {
+        format!("{} of {} copied", archive.blobs_copied, archive.blobs)
+    } else {
+        "not copied".to_owned()
+    };
     let facts = vec![
         ("Target", vec![mono(&it.target)]),
         ("Store", vec![mono(&it.s3_endpoint), quiet(&it.s3_region)]),
         ("Every", vec![text(duration(it.every_ms))]),
         ("Keeps", vec![text(keep)]),
         ("Trial restore", vec![text(trial)]),
+        ("Log archive", vec![text(log)]),
+        ("Blobs", vec![text(blobs)]),
         ("Next backup", vec![next]),
     ];
     Section::facts("Schedule", facts).command("palyra backup status")

@@ -69,12 +69,35 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         picture(&status),
         Section::facts("Quorum", facts).half(),
     ]);
+    sections.extend(sites(&status));
     Ok(Page::new(
         "cluster",
         "Cluster",
         vec![action::SNAPSHOT.button(visit, "")],
         sections,
     ))
+}
+
+/// The effect of losing each zone, and the replicas that are not ordinary voters.
+fn sites(status: &StatusResponse) -> Option<Section> {
+    let mut notes = Vec::new();
+    for zone in &status.zones {
+        let tone = if zone.tolerated { "good" } else { "warn" };
+        notes.push(Note::new(tone, vec![text(zone.summary())], Vec::new()));
+    }
+    for replica in &status.replicas {
+        let tone = if replica.unaware_nodes() > 0 || !replica.reachable {
+            "warn"
+        } else {
+            "idle"
+        };
+        notes.extend(
+            replica
+                .purpose()
+                .map(|purpose| Note::new(tone, vec![text(purpose)], Vec::new())),
+        );
+    }
+    (!notes.is_empty()).then(|| Section::new("Sites", Body::Notes(notes)))
 }
 
 fn balance(imbalance: u64) -> String {
@@ -114,7 +137,7 @@ fn replica_row(visit: &Visit<'_>, status: &StatusResponse, replica: &ReplicaStat
         quiet(format!("at {}", grouped(replica.applied_index))).when(up),
     ];
     row![replica.id;
-        [strong(&replica.name)],
+        [strong(&replica.name), quiet(&replica.availability_zone).when(!replica.availability_zone.is_empty())],
         [state(&replica.role), quiet("stopping").when(replica.draining)],
         [number(furthest - replica.applied_index).when(up)],
         [number(replica.sessions).when(up)],

@@ -47,6 +47,11 @@ pub enum Error {
         /// Milliseconds since the last contact with a quorum.
         age_ms: u64,
     },
+    /// This replica serves no clients, although it may be healthy. Clients treat this like [`Error::Stale`].
+    NotServing {
+        /// The cause, after "because".
+        cause: &'static str,
+    },
     /// A field of the request is wrong.
     Invalid {
         /// The name of the field.
@@ -470,6 +475,7 @@ impl Error {
         match self {
             Error::Rejected(reject) => reject.code(),
             Error::Refused(refusal) => refusal.code().to_owned(),
+            Error::NotServing { .. } => "E1009".to_owned(),
             Error::Stale { .. } => "E1010".to_owned(),
             Error::Unavailable { .. } => "E1011".to_owned(),
             Error::Unknown { .. } => "E1012".to_owned(),
@@ -483,9 +489,11 @@ impl Error {
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            Error::Unavailable { .. } | Error::Unknown { .. } | Error::Stale { .. } | Error::Busy { .. } => {
-                true
-            }
+            Error::Unavailable { .. }
+            | Error::Unknown { .. }
+            | Error::Stale { .. }
+            | Error::NotServing { .. }
+            | Error::Busy { .. } => true,
             Error::Refused(refusal) => refusal.is_retryable(),
             Error::Rejected(_) => self.pace().is_some(),
             Error::Invalid { .. } | Error::Internal(_) => false,
@@ -506,7 +514,7 @@ impl Error {
             Error::Refused(refusal) => refusal.class(),
             Error::Unavailable { .. } => Class::Unavailable,
             Error::Unknown { .. } => Class::Unknown,
-            Error::Stale { .. } => Class::Stale,
+            Error::Stale { .. } | Error::NotServing { .. } => Class::Stale,
             Error::Invalid { .. } => Class::Invalid,
             Error::Busy { .. } => Class::Exhausted,
             Error::Internal(_) => Class::Internal,
@@ -532,7 +540,7 @@ impl Error {
                 "try again; palyra cluster status shows which replicas are up".to_owned()
             }
             Error::Unknown { request_id } => format!("repeat with --request-id {request_id}, at any replica"),
-            Error::Stale { .. } => {
+            Error::Stale { .. } | Error::NotServing { .. } => {
                 "ask another replica; palyra cluster status shows which have a quorum".to_owned()
             }
             Error::Invalid { next, .. } => next.clone(),
@@ -561,6 +569,7 @@ impl fmt::Display for Error {
                 f.write_str("this replica has not heard from a quorum since it started")
             }
             Error::Stale { age_ms } => write!(f, "this replica last heard from a quorum {age_ms} ms ago"),
+            Error::NotServing { cause } => write!(f, "this replica serves no clients, because {cause}"),
             Error::Invalid { field, cause, .. } => write!(f, "{field}: {cause}"),
             Error::Busy { what } => write!(f, "this replica has too many {what} at the moment"),
             Error::Internal(_) => f.write_str("something went wrong inside this replica"),

@@ -21,6 +21,8 @@ pub struct Timings {
     pub max_staleness: Duration,
     /// Time without contact after which the leader detaches a replica's sessions.
     pub replica_lost_after: Duration,
+    /// Time without contact after which the leader gives a voter's vote to a spare.
+    pub replace_after: Duration,
     /// The timeout of one proposal, linearizable read or call to another replica.
     pub call_timeout: Duration,
     /// How long a session's outbound message may wait for a reader that stalls.
@@ -50,6 +52,7 @@ impl Default for Timings {
             metered_heartbeat: Duration::from_secs(150),
             max_staleness: Duration::from_secs(5),
             replica_lost_after: Duration::from_secs(5),
+            replace_after: Duration::from_secs(600),
             call_timeout: Duration::from_secs(5),
             stall_timeout: Duration::from_secs(30),
             suspect_for: Duration::from_millis(palyra_state::limits::SUSPECT_FOR),

@@ -41,6 +41,34 @@ pub(crate) enum Call {
     Dial(Box<AskDial>),
     #[prost(message, tag = "86")]
     Copies(AskCopies),
+    #[prost(message, tag = "90")]
+    AwaitArchive(AwaitArchive),
+    /// Asks the leader for the status of the log archive.
+    #[prost(message, tag = "91")]
+    ArchiveStatus(AskStatus),
+    #[prost(message, tag = "92")]
+    SeesFile(AskFile),
+    /// Asks how many of the replica's sessions have been silent for this many milliseconds.
+    #[prost(uint64, tag = "93")]
+    SilentSessions(u64),
+}
+
+/// Asks whether a replica finds a file of the log archive. The replica may not have applied the schedule yet.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct AskFile {
+    #[prost(string, tag = "1")]
+    pub(crate) directory: String,
+    #[prost(string, tag = "2")]
+    pub(crate) name: String,
+}
+
+/// Asks the leader to archive the entry at `index` now.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct AwaitArchive {
+    #[prost(uint64, tag = "1")]
+    pub(crate) index: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) wait_ms: u64,
 }
 
 /// Asks a replica to send `dial` in the session that it holds for a node.
@@ -160,6 +188,14 @@ pub(crate) enum Answer {
     /// The `Dial` was queued, and the node may need this many milliseconds to connect. From feature level 6.
     #[prost(uint64, tag = "87")]
     DialledWithin(u64),
+    #[prost(enumeration = "palyra_proto::common::v1::Archival", tag = "90")]
+    Archival(i32),
+    #[prost(message, tag = "91")]
+    ArchiveStatus(palyra_proto::backup::v1::ArchiveStatus),
+    #[prost(bool, tag = "92")]
+    SeesFile(bool),
+    #[prost(uint64, tag = "93")]
+    SilentSessions(u64),
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]

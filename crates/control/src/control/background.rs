@@ -24,7 +24,7 @@ impl Control {
 
     /// Whether this replica is the leader and in contact with a quorum. Only then may a loop act on its local view.
     pub(crate) fn acts_as_leader(&self) -> bool {
-        self.replica().leads() && self.check_fresh().is_ok()
+        self.replica().leads() && self.check_quorum_contact().is_ok()
     }
 
     /// Whether this cluster was restored with a hold, and has not been opened.

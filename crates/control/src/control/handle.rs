@@ -144,6 +144,7 @@ impl Handle {
             served_by: self.0.replica_id(),
             duplicate: true,
             unchanged: false,
+            ..WriteInfo::default()
         }))
     }
 
@@ -220,6 +221,11 @@ impl Handle {
     /// See [`Control::slow_faults`].
     pub(crate) async fn slow_faults(&self) -> BTreeMap<String, Option<Vec<String>>> {
         Box::pin(self.0.slow_faults()).await
+    }
+
+    /// See [`Control::archive_status_here`].
+    pub(crate) fn archive_status(&self) -> Option<palyra_proto::backup::v1::ArchiveStatus> {
+        self.0.archive_status_here()
     }
 
     /// Sleeps for `duration`. Returns false, at once, if this replica stops.

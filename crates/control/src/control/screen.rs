@@ -90,6 +90,7 @@ impl Control {
                     served_by: self.replica_id(),
                     duplicate: true,
                     unchanged: false,
+                    ..WriteInfo::default()
                 },
                 receipt: Receipt {
                     index,
@@ -215,6 +216,8 @@ fn kind_of_write(command: &str, rows: &[Row]) -> Option<Write> {
         "create_token" | "company_sign_in" | "renew_operator_certificate" => Some(Write::Credential),
         // An admin who has reached a limit must still be able to raise it.
         "set_limit" => None,
+        // A limit would count as a pause of the cluster. These writes do not grow the state.
+        "record_drill" if rows.is_empty() => None,
         _ if verb.starts_with("revoke") || verb.starts_with("remove") => None,
         // A grant counts as an audited change only if it opens a new approval request. Otherwise it is ordinary work.
         "create_grant" if rows.iter().any(|row| row.action == "approval.opened") => Some(Write::Change),

@@ -11,10 +11,11 @@ use super::Control;
 use crate::base::error::Error;
 
 /// The commands whose response has `WriteInfo::unchanged`.
-const SETTINGS: [&str; 15] = [
+const SETTINGS: [&str; 16] = [
     "access.set_limit",
     "approvals.set_policy",
     "blobs.set_quota",
+    "cluster.set_replica",
     "egress.set_policy",
     "fleet.set_policy",
     "identity.set_policy",

@@ -4,15 +4,16 @@
 //! proposes nothing, and every batch is bounded. A failed step is retried in the next pass and blocks no other.
 //! Deadlines have their own loop, because a membership change may take seconds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
 use palyra_replica::{Peer, Status};
-use palyra_state::cluster::{self, Replica as Record, ReplicaStatus, SetReplicaStatus};
+use palyra_state::cluster::{self, Replica as Record, ReplicaStatus};
 use palyra_state::nodes::{self, DetachReplica, Lapse};
 use palyra_state::{Id, approvals, dispatch, limits, pairing};
 
+use super::membership::Membership;
 use crate::base::convert::millis;
 use crate::base::error::Error;
 use crate::base::limits::DIGEST_ATTACHING;
@@ -23,21 +24,15 @@ use crate::control::background::{PAUSE_MIN, log_failure};
 pub(crate) const PASS: Duration = Duration::from_millis(500);
 /// The interval between passes while a membership change is in progress.
 const STEP: Duration = Duration::from_millis(100);
-/// How far a learner may lag behind to count as caught up, in entries.
-const LAG: u64 = 64;
 /// The maximum number of batches per pass, when ending sessions or updating the status of disconnected nodes.
 const DETACH_PASSES: u32 = 16;
-/// How many passes in a row a learner must be caught up before it gets a vote.
-const CAUGHT_UP: u32 = 3;
 
 /// What the leader remembers between passes. Losing it at a leader change only causes a delay.
 struct Leading {
     since: Instant,
     /// The start of this leader's uninterrupted quorum contact. Nodes may have been unable to reconnect before then.
     steady_since: Instant,
-    caught_up: BTreeMap<u64, u32>,
-    /// The last pass changed the membership or a replica's record, or a learner is about to be promoted.
-    changing: bool,
+    membership: Membership,
 }
 
 impl Control {
@@ -75,7 +70,9 @@ impl Control {
     pub(crate) async fn reconcile(self) {
         let mut leading: Option<Leading> = None;
         loop {
-            let changing = leading.as_ref().is_some_and(|leading| leading.changing);
+            let changing = leading
+                .as_ref()
+                .is_some_and(|leading| leading.membership.is_changing);
             if !self.pause(if changing { STEP } else { PASS }).await {
                 return;
             }
@@ -90,10 +87,9 @@ impl Control {
             let leading = leading.get_or_insert_with(|| Leading {
                 since: platform::now(),
                 steady_since: platform::now(),
-                caught_up: BTreeMap::new(),
-                changing: false,
+                membership: Membership::default(),
             });
-            leading.changing = false;
+            leading.membership.is_changing = false;
             if !self.acts_as_leader() {
                 leading.steady_since = platform::now();
             } else {
@@ -102,7 +98,9 @@ impl Control {
                 log_failure("lost connections", self.abandon_lost(&status, leading).await);
                 self.observe_arrivals(leading.since, leading.steady_since);
                 log_failure("nodes that are late", self.give_up_late(&status, leading).await);
-                log_failure("membership", self.settle_membership(&status, leading).await);
+                let steady_for = leading.steady_since.elapsed();
+                let settled = self.settle_membership(steady_for, &mut leading.membership).await;
+                log_failure("membership", settled);
                 log_failure("feature level", self.raise_level().await);
             }
         }
@@ -300,142 +298,8 @@ impl Control {
             told.is_some() || self.is_lost(record, status, leading)
         })
     }
-
-    /// Reconciles the Raft membership with the replica records. A failure for one replica does not block the others;
-    /// the first error is returned.
-    async fn settle_membership(&self, status: &Status, leading: &mut Leading) -> Result<(), Error> {
-        let records = cluster::replicas(&self.replica().view());
-        if status.members.joint {
-            // A leader of release 0.4.0 or earlier died during joint consensus, so finish its membership change.
-            self.change(0, "flatten", async {
-                self.replica().flatten_membership().await.map(drop)
-            })
-            .await?;
-            leading.changing = true;
-        }
-        let members = &status.members;
-        leading.caught_up.retain(|id, _| members.learners.contains(id));
-        let mut settled = Ok(());
-        for record in records {
-            match self.settle_member(&record, status, leading).await {
-                Ok(changing) => leading.changing |= changing,
-                Err(error) => settled = settled.and(Err(error)),
-            }
-        }
-        settled
-    }
-
-    /// Takes the next membership step for one replica. Returns whether a change is in progress.
-    async fn settle_member(
-        &self,
-        record: &Record,
-        status: &Status,
-        leading: &mut Leading,
-    ) -> Result<bool, Error> {
-        let id = record.id;
-        let is_voter = status.members.voters.contains(&id);
-        let is_learner = status.members.learners.contains(&id);
-        match record.status() {
-            ReplicaStatus::Allocated => Ok(false),
-            // The leader cannot remove itself. It transfers leadership, and the next leader does it.
-            ReplicaStatus::Removed if id == self.replica_id() => {
-                let hand_over = self.replica().transfer_leader(None);
-                self.change(id, "hand over before the removal of", hand_over)
-                    .await?;
-                Ok(true)
-            }
-            ReplicaStatus::Removed if is_voter || is_learner => {
-                self.change(id, "remove", self.replica().remove(id)).await?;
-                Ok(true)
-            }
-            ReplicaStatus::Removed => Ok(false),
-            ReplicaStatus::Joining | ReplicaStatus::Learner | ReplicaStatus::Voter => {
-                if is_voter {
-                    self.record_status(record, ReplicaStatus::Voter).await
-                } else if is_learner && self.leaving().has(id) {
-                    Ok(false)
-                } else if is_learner {
-                    let recorded = self.record_status(record, ReplicaStatus::Learner).await?;
-                    let close =
-                        self.supports_level(record) && self.promote_if_caught_up(id, status, leading).await?;
-                    Ok(recorded || close)
-                } else {
-                    self.change(id, "add as learner", self.replica().add_learner(id))
-                        .await?;
-                    Ok(true)
-                }
-            }
-        }
-    }
-
-    /// Whether a replica has announced the cluster's feature level. One of an older release stores the log, but exits
-    /// when it applies the level. With a vote, it could take the quorum with it.
-    fn supports_level(&self, record: &Record) -> bool {
-        let born = cluster::cluster(&self.replica().view());
-        born.is_some_and(|born| record.understands() >= born.feature_level)
-    }
-
-    /// Commits a replica's status if it differs. Returns whether it did.
-    async fn record_status(&self, record: &Record, status: ReplicaStatus) -> Result<bool, Error> {
-        if record.status() == status {
-            return Ok(false);
-        }
-        tracing::info!(
-            replica = record.id,
-            from = record.status().as_str(),
-            to = status.as_str(),
-            "membership"
-        );
-        self.as_system(SetReplicaStatus {
-            replica_id: record.id,
-            status: status as i32,
-        })
-        .await?;
-        Ok(true)
-    }
-
-    /// Promotes a learner that has been caught up for several passes. Returns whether it is caught up now.
-    async fn promote_if_caught_up(
-        &self,
-        id: u64,
-        status: &Status,
-        leading: &mut Leading,
-    ) -> Result<bool, Error> {
-        let close = peer(status, id).is_some_and(|peer| {
-            let recent = peer
-                .silent_for
-                .is_some_and(|silent| silent < self.timings().replica_lost_after);
-            recent
-                && peer
-                    .matched
-                    .is_some_and(|matched| status.last_log.saturating_sub(matched) <= LAG)
-        });
-        let passes = leading.caught_up.entry(id).or_default();
-        *passes = if close { *passes + 1 } else { 0 };
-        if *passes < CAUGHT_UP {
-            return Ok(close);
-        }
-        leading.caught_up.remove(&id);
-        self.change(id, "promote", self.replica().promote(id)).await?;
-        Ok(true)
-    }
-
-    /// Runs one Raft membership change with a timeout. The next pass sees its result.
-    pub(crate) async fn change<E: std::fmt::Display>(
-        &self,
-        id: u64,
-        what: &'static str,
-        change: impl Future<Output = Result<(), E>>,
-    ) -> Result<(), Error> {
-        tracing::info!(replica = id, what, "changing the Raft membership");
-        match platform::timeout(self.timings().call_timeout, change).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(Error::Internal(format!("{what} replica {id}: {error}"))),
-            Err(_) => Err(Error::Internal(format!("{what} replica {id}: not done in time"))),
-        }
-    }
 }
 
-fn peer(status: &Status, id: u64) -> Option<&Peer> {
+pub(super) fn peer(status: &Status, id: u64) -> Option<&Peer> {
     status.peers.iter().find(|peer| peer.id == id)
 }

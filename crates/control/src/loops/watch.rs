@@ -25,6 +25,7 @@ impl Control {
             for connection in self.readers().reap(timings.stall_timeout) {
                 self.connections().close(connection, End::SlowReader);
             }
+            self.note_own_kind();
             let stale = self.check_fresh().is_err();
             if stale {
                 // Wake the feed readers, so that they move to a replica with a quorum.
@@ -104,7 +105,7 @@ impl Control {
     /// Periodically ends orphaned sessions. This is a separate loop, because the watchdog must not wait for commits.
     pub(crate) async fn sweep_orphans(self) {
         loop {
-            if self.check_fresh().is_ok() {
+            if self.check_quorum_contact().is_ok() {
                 self.detach_orphans().await;
             }
             if !self

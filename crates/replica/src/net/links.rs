@@ -14,6 +14,7 @@ use prost::Message;
 use tokio::sync::watch;
 
 use crate::Replica;
+use crate::net::isolation::{self, IsolatingTransport, Isolation};
 use crate::net::peer::{Method, PeerError, PeerTransport, Refusal};
 use crate::raft::types::{Membership, Metrics, TypeConfig};
 use crate::safety::freshness::Freshness;
@@ -53,6 +54,7 @@ impl Replica {
 pub(crate) struct Links {
     pub(crate) me: Identity,
     pub(crate) transport: Arc<dyn PeerTransport>,
+    pub(super) isolation: Isolation,
     pub(crate) freshness: Freshness,
     pub(crate) clock: Arc<LogClock>,
     /// The maximum bytes of keys and values in one snapshot chunk.
@@ -70,9 +72,14 @@ impl Links {
         clock: Arc<LogClock>,
         chunk_bytes: usize,
     ) -> Links {
+        let isolation = Isolation::default();
         Links {
             me,
-            transport,
+            transport: Arc::new(IsolatingTransport {
+                inner: transport,
+                isolation: isolation.clone(),
+            }),
+            isolation,
             freshness: Freshness::new(),
             clock,
             chunk_bytes,
@@ -114,6 +121,9 @@ impl Links {
 
     /// Checks that a message comes from this cluster and the authenticated replica `from`, and is addressed to us.
     pub(crate) fn check(&self, from: u64, origin: Option<&wire::Origin>) -> Result<(), PeerError> {
+        if self.isolation.is_active() {
+            return Err(PeerError::refused(Refusal::Stopped, isolation::CAUSE));
+        }
         let Some(origin) = origin else {
             return Err(PeerError::refused(
                 Refusal::Malformed,

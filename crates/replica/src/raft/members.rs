@@ -1,9 +1,9 @@
 //! Membership changes: bootstrap, adding learners, promotion, demotion, removal and leader transfer.
 //!
-//! Each change adds or removes one replica, which openraft writes as one entry. It is conditional on the membership
-//! that it was computed from, so two changes cannot interleave. A leader of release 0.4.0 or earlier writes a joint
-//! configuration first, and may die before its second entry: the next leader completes it. Only the leader makes
-//! changes; other replicas reject them with the leader's id.
+//! Most changes add or remove one replica, which openraft writes as one entry. A change is conditional on the
+//! membership that it was computed from, so two changes cannot interleave. Moving a vote writes a joint configuration
+//! first, as does every change of release 0.4.0 or earlier. If the leader dies before the second entry, the next leader
+//! completes it. Only the leader makes changes; other replicas reject them with the leader's id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use openraft::{ChangeMembers, EmptyNode, Precondition, RaftTypeConfig, ServerSta
 use palyra_platform::{self as platform, Instant};
 
 use crate::raft::core::Core;
-use crate::raft::types::{LeaderId, Metrics, TypeConfig};
+use crate::raft::types::{LeaderId, LogId, Metrics, TypeConfig};
 
 /// Timeout for one membership change.
 const CHANGE: Duration = Duration::from_secs(10);
@@ -148,6 +148,23 @@ impl Core {
             .await
     }
 
+    /// Makes `learner` a voter and `voter` a learner. With a promotion and then a demotion, the majority would grow in
+    /// between, and a failure of the new voter would stop a cluster whose old voter is dead.
+    pub(crate) async fn move_vote(&self, voter: u64, learner: u64) -> Result<(), MemberError> {
+        let stored = self.metrics().membership_config;
+        let mut voters: BTreeSet<u64> = stored.voter_ids().collect();
+        let is_joint = stored.get_joint_config().len() > 1;
+        if is_joint || voter == self.me() || !voters.contains(&voter) || voters.contains(&learner) {
+            return Err(MemberError::Busy(format!(
+                "the vote of replica {voter} cannot move now"
+            )));
+        }
+        voters.remove(&voter);
+        voters.insert(learner);
+        self.change_from(*stored.log_id(), ChangeMembers::ReplaceAllVoters(voters), true)
+            .await
+    }
+
     /// Removes a voter or learner. The leader cannot remove itself and must transfer leadership first.
     pub(crate) async fn remove(&self, id: u64) -> Result<(), MemberError> {
         let metrics = self.metrics();
@@ -183,6 +200,16 @@ impl Core {
 
     async fn change(&self, change: Change, retain: bool) -> Result<(), MemberError> {
         let seen = *self.metrics().membership_config.log_id();
+        self.change_from(seen, change, retain).await
+    }
+
+    /// Makes a change unless the membership is no longer that of the entry `seen`.
+    async fn change_from(
+        &self,
+        seen: Option<LogId>,
+        change: Change,
+        retain: bool,
+    ) -> Result<(), MemberError> {
         let condition: Precondition<TypeConfig> = Precondition::LastMembershipLogId {
             last_membership_log_id: seen,
         };

@@ -34,7 +34,7 @@ use crate::store::log_size::LogSize;
 use crate::store::meta::{self, OpenError};
 
 /// Maximum bytes of entries returned by one read for replication. A link that breaks loses about that much.
-const READ_BYTES: usize = 256 * 1024;
+pub(crate) const READ_BYTES: usize = 256 * 1024;
 /// Bytes of entries read from the engine at a time when streaming a range.
 const STREAM_BYTES: usize = 4 * 1024 * 1024;
 /// Bytes of already written entries that the in-memory tail keeps.
@@ -283,7 +283,7 @@ impl LogStore {
     /// Reads entries in `from..to`, up to `limit` bytes but at least one. Returns `None` if `from` was purged: openraft
     /// assumes that the result starts at `from`, so a follower would append after a gap and the state machine would
     /// silently skip entries.
-    fn read_from(&self, from: u64, to: u64, limit: usize) -> io::Result<Option<Vec<Entry>>> {
+    pub(crate) fn read_from(&self, from: u64, to: u64, limit: usize) -> io::Result<Option<Vec<Entry>>> {
         if from < to.min(self.first_kept()) {
             return Ok(None);
         }

@@ -325,6 +325,22 @@ pub(crate) fn apply_entry(
     entry: Entry,
 ) -> Answer {
     let index = entry.log_id.index;
+    // Other replicas may decode this entry, so skipping it would make this replica diverge for ever.
+    try_apply_entry(overlay, applied, rows, entry).unwrap_or_else(|error| {
+        platform::abort(&format!(
+            "log entry {index} cannot be understood: {error}; start a palyrad that is as new as the others"
+        ))
+    })
+}
+
+/// Like [`apply_entry`], but changes nothing and returns the cause if the entry's command cannot be decoded.
+pub(crate) fn try_apply_entry(
+    overlay: &mut Overlay<'_>,
+    applied: &mut Applied,
+    rows: &mut Vec<Row>,
+    entry: Entry,
+) -> Result<Answer, String> {
+    let index = entry.log_id.index;
     if let Some(last) = applied.last
         && index <= last.index
     {
@@ -341,21 +357,19 @@ pub(crate) fn apply_entry(
             applied.membership = StoredMembership::new(Some(entry.log_id), members);
             Answer::default()
         }
-        EntryPayload::Normal(command) => apply_command(overlay, rows, entry.log_id, &command),
+        EntryPayload::Normal(command) => apply_command(overlay, rows, entry.log_id, &command)?,
     };
     applied.last = Some(entry.log_id);
-    answer
+    Ok(answer)
 }
 
-fn apply_command(overlay: &mut Overlay<'_>, rows: &mut Vec<Row>, id: LogId, command: &LogCommand) -> Answer {
-    let envelope = match palyra_state::decode(&command.bytes) {
-        Ok(envelope) => envelope,
-        // Other replicas may decode this entry, so skipping it would make this replica diverge for ever.
-        Err(error) => platform::abort(&format!(
-            "log entry {} cannot be understood: {error}; start a palyrad that is as new as the others",
-            id.index
-        )),
-    };
+fn apply_command(
+    overlay: &mut Overlay<'_>,
+    rows: &mut Vec<Row>,
+    id: LogId,
+    command: &LogCommand,
+) -> Result<Answer, String> {
+    let envelope = palyra_state::decode(&command.bytes).map_err(|error| error.to_string())?;
     let position = Position {
         term: id.leader_id.term,
         index: id.index,
@@ -370,10 +384,10 @@ fn apply_command(overlay: &mut Overlay<'_>, rows: &mut Vec<Row>, id: LogId, comm
     let result = palyra_state::apply(overlay, position, at_ms, &envelope, &command.bytes);
     overlay.absorb(result.writes);
     rows.extend(result.rows);
-    Answer(Some(Decided {
+    Ok(Answer(Some(Decided {
         reply: result.reply,
         duplicate: result.duplicate,
-    }))
+    })))
 }
 
 /// Removes generations other than the active one.

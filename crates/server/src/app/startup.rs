@@ -473,6 +473,7 @@ fn control_config(config: &Config) -> Result<ControlConfig, Failure> {
     let timings = Timings {
         max_staleness: config.timers.max_staleness.get(),
         replica_lost_after: config.timers.replica_lost_after.get(),
+        replace_after: config.timers.replace_after.get(),
         suspect_for: config.timers.suspect_for.get(),
         lost_after: Some(config.timers.lost_after.get()).filter(|span| !span.is_zero()),
         drain: config.timers.drain.get(),

@@ -1,5 +1,7 @@
 //! Backs up this replica's database, and creates new clusters from backups or surviving data directories.
 
+mod archive;
+mod blob_copies;
 mod blobs;
 mod copy;
 mod found;
@@ -7,9 +9,11 @@ mod offline;
 mod presence;
 mod recovery;
 mod repairs;
+mod replay;
 pub(crate) mod s3;
 mod save;
 mod schedule;
+mod source;
 mod store;
 
 use std::path::Path;
@@ -28,7 +32,7 @@ pub(crate) use recovery::refuse_fenced;
 /// The subdirectory of the data directory that holds checkpoints and test restores.
 const SCRATCH: &str = "backup.tmp";
 
-/// Enables backup requests, and returns the task that runs scheduled backups.
+/// Enables backup requests, and returns the task that runs scheduled backups and their archive.
 pub(crate) fn serve(
     config: &Config,
     control: &Control,
@@ -41,10 +45,19 @@ pub(crate) fn serve(
         scratch.clone(),
         !config.kek.command.is_empty(),
     )));
+    let archiving = control
+        .clone()
+        .archive_log(archive::opener(config.replica.data_dir.clone()));
+    let copying = blob_copies::keep(control.clone(), replica.clone(), config.replica.data_dir.clone());
     let running = schedule::Runner::new(scratch, control.clone(), replica.clone()).run();
     let watching = presence::watch(control.clone(), replica.clone(), config.timers.self_check.get());
     async move {
-        tokio::join!(running, Box::pin(watching));
+        tokio::join!(
+            running,
+            Box::pin(watching),
+            Box::pin(archiving),
+            Box::pin(copying)
+        );
     }
 }
 
@@ -58,10 +71,29 @@ fn report_damage(scratch: &Path, failure: &Failure) {
 }
 
 /// Returns the name, help text and value of each backup gauge.
-pub(crate) fn gauges(control: &Control, replica: &Replica) -> [(&'static str, &'static str, u64); 5] {
+pub(crate) fn gauges(control: &Control, replica: &Replica) -> [(&'static str, &'static str, u64); 8] {
     let view = replica.view();
     let known = backup::backups(&view);
+    let archive = control
+        .archive_status_here()
+        .filter(|_| replica.leads())
+        .unwrap_or_default();
     [
+        (
+            "backup_archive_lag_seconds",
+            "On the leader, the time since the log archive last had every entry.",
+            archive.lag_ms / 1_000,
+        ),
+        (
+            "backup_archive_failing",
+            "1 on the leader if the log archive or the copies of blobs have a problem.",
+            u64::from(!archive.problem.is_empty()),
+        ),
+        (
+            "backup_blobs_pending",
+            "On the leader, the blobs that the backup schedule has yet to copy.",
+            archive.blobs - archive.blobs_copied,
+        ),
         (
             "backup_kek_unexported",
             "1 if the KEK needed to restore new backups has not been exported and kek.command is not set.",

@@ -38,7 +38,7 @@ pub(crate) use upload::Upload;
 pub(crate) use wire::{IDLE, interrupted};
 
 /// The name of the blob directory in the data directory.
-const DIRECTORY: &str = "blobs";
+pub(crate) const DIRECTORY: &str = "blobs";
 
 /// A SHA-256 digest.
 type Digest = [u8; 32];

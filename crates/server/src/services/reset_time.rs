@@ -133,7 +133,7 @@ fn total_set_back(replica: &Replica) -> u64 {
 fn describe(error: &Error) -> String {
     let next = match error {
         // Replicas whose certificates were signed for the future refuse each other until they start again.
-        Error::Unavailable { .. } | Error::Stale { .. } => {
+        Error::Unavailable { .. } | Error::Stale { .. } | Error::NotServing { .. } => {
             "set the clocks of a majority of the replicas, and restart those".to_owned()
         }
         // No admin may be able to sign in and remove a dead replica.

@@ -98,6 +98,11 @@ fn sample(
     figures.extend(worker_figures(control, replica));
     figures.extend(crate::services::backup::gauges(control, replica).map(gauge));
     figures.push(gauge((
+        "replica_passive",
+        "1 if this replica is a standby or a spare, which is never ready for clients.",
+        u64::from(control.is_passive()),
+    )));
+    figures.push(gauge((
         "cluster_held",
         "1 if the cluster was restored with a hold, and has not been opened.",
         u64::from(control.is_held()),

@@ -61,6 +61,12 @@ pub struct Schedule {
     /// Certificates in PEM that are trusted besides the system's. From feature level 5.
     #[prost(string, tag = "11")]
     pub s3_ca: String,
+    /// Whether the leader archives the Raft log beside the backups. From feature level 7.
+    #[prost(bool, tag = "12")]
+    pub log: bool,
+    /// Whether the leader copies the bytes of blobs beside the backups. From feature level 7.
+    #[prost(bool, tag = "13")]
+    pub blobs: bool,
 }
 
 impl Schedule {
@@ -208,6 +214,11 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
     let crate::Command::Backup(command) = command else {
         return 0;
     };
+    if let Some(Action::SetSchedule(SetSchedule { schedule: Some(new) })) = &command.action
+        && (new.log || new.blobs)
+    {
+        return Feature::Archive.level();
+    }
     Feature::BackupOptions.level_if(match &command.action {
         Some(Action::SetSchedule(SetSchedule { schedule: Some(it) })) => {
             it.s3_virtual_host || !it.s3_token_sealed.is_empty() || !it.s3_ca.is_empty()

@@ -4,9 +4,14 @@
 //! bootstrapped once; a replica id is never reused; a join token admits one replica; a removed replica stays removed;
 //! the feature level never decreases.
 
+mod drill;
 mod levels;
+mod placement;
 mod rules;
 
+pub use drill::{BeginDrill, DRILL_DELAY, Drill, RecordDrill, drill};
+pub(crate) use placement::field_level;
+pub use placement::{Placement, ReplaceVoter, ReplicaKind, ReplicaSettings, SetReplica, check_not_replacing};
 pub(crate) use rules::{apply, refound, revoke_token};
 
 use bytes::Bytes;
@@ -136,6 +141,9 @@ pub struct Replica {
     /// The expiry of the certificate that the replica last announced; 0 if it announced none since admission.
     #[prost(uint64, tag = "40")]
     pub certificate_not_after: u64,
+    /// `None` for a voter that has never had any settings. From feature level 7.
+    #[prost(message, optional, tag = "41")]
+    pub placement: Option<Placement>,
 }
 
 impl Replica {
@@ -182,6 +190,9 @@ pub struct JoinToken {
     /// When the token was revoked; 0 if it was not.
     #[prost(uint64, tag = "8")]
     pub revoked_at: u64,
+    /// The settings that the new replica gets. From feature level 7.
+    #[prost(message, optional, tag = "9")]
+    pub settings: Option<ReplicaSettings>,
 }
 
 impl JoinToken {
@@ -291,6 +302,9 @@ pub struct MintJoinToken {
     /// The token's lifetime in milliseconds; 0 means one hour.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
+    /// The settings that the new replica gets. Requires feature level 7.
+    #[prost(message, optional, tag = "5")]
+    pub settings: Option<ReplicaSettings>,
 }
 
 /// Consumes a join token and allocates a replica id. Actor: the serving replica. Reply: `ReplicaAllocated`.

@@ -131,6 +131,7 @@ impl Command {
         let of_fields = [
             crate::extras::field_level(self),
             backup::field_level(self),
+            crate::cluster::field_level(self),
             crate::dispatch::field_level(self),
             crate::files::field_level(self),
             crate::rollouts::field_level(self),

@@ -152,7 +152,8 @@ macro_rules! commands {
 commands! {
     10 Cluster cluster {
         1 Genesis(_) "cluster.genesis" 3 Always, Need::System, NO_ENUMS;
-        2 MintJoinToken(_) "cluster.mint_join_token" 3 Always, Need::Issuer, NO_ENUMS;
+        2 MintJoinToken(command) "cluster.mint_join_token" 3 Always, Need::Issuer,
+            command.settings.as_ref().is_none_or(crate::cluster::ReplicaSettings::is_known);
         3 AllocateReplica(_) "cluster.allocate_replica" 3 Always, Need::Replica, NO_ENUMS;
         4 AdmitReplica(_) "cluster.admit_replica" 3 Always, Need::Replica, NO_ENUMS;
         5 SetReplicaStatus(command) "cluster.set_replica_status" 3 Always, Need::Replica,
@@ -165,6 +166,11 @@ commands! {
         20 AnnounceCertificate(_) "cluster.announce_certificate" 3 Always, Need::Replica, NO_ENUMS;
         // Not deduplicated, because the command names the state that it applies to.
         21 ResetTime(_) "cluster.reset_time" 7 Never, Need::Replica, NO_ENUMS;
+        22 SetReplica(command) "cluster.set_replica" 7 Always, Need::Role(Role::Admin), command.settings.is_known();
+        23 ReplaceVoter(_) "cluster.replace_voter" 7 Always, Need::Replica, NO_ENUMS;
+        24 BeginDrill(_) "cluster.begin_drill" 7 Always, Need::Role(Role::Admin), NO_ENUMS;
+        // Not deduplicated, because the command has a sequence number.
+        25 RecordDrill(_) "cluster.record_drill" 7 Never, Need::Role(Role::Admin), NO_ENUMS;
     }
     11 Access access {
         1 AddOperator(command) "access.add_operator" 3 Always, Need::Issuer, Role::is_valid(command.role);

@@ -46,6 +46,8 @@ tables! {
     0x12 JOIN_TOKENS "join_tokens": cluster::JoinToken;
     /// The steps by which log time was set back.
     0x13 TIME_CORRECTIONS "time_corrections": crate::clock::Corrections;
+    /// The latest drill.
+    0x14 DRILL "drill": cluster::Drill;
     /// Operators by name.
     0x18 OPERATORS "operators": access::Operator;
     /// Tokens by key.

@@ -64,6 +64,7 @@ fn cluster_records(all: &mut BTreeMap<String, Vec<u8>>) {
         feature_level: 0,
         max_staleness_ms: 0,
         certificate_not_after: 0,
+        placement: None,
     };
     add(all, "record.replica", &replica);
     let on_quic = cluster::Replica {
@@ -101,6 +102,7 @@ fn cluster_records(all: &mut BTreeMap<String, Vec<u8>>) {
         issued_by: text("operator/root"),
         created_at: 5,
         revoked_at: 0,
+        settings: None,
     };
     add(all, "record.join_token", &token);
     let operator = access::Operator {

@@ -96,6 +96,7 @@ pub fn mint_token(world: &mut World, token: &str, name: &str) -> cluster::MintJo
         secret_key_sealed: Bytes::from_static(b"sealed"),
         name: name.to_owned(),
         ttl_ms: 0,
+        settings: None,
     }
 }
 

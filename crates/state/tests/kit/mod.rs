@@ -22,6 +22,7 @@ pub mod journal;
 pub mod labels;
 pub mod large;
 pub mod leasing;
+pub mod placement;
 pub mod policy;
 pub mod samples;
 pub mod schemas;

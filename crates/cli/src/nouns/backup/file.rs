@@ -10,7 +10,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use palyra_backup::offline::{Refusal, Target};
+use palyra_backup::offline::{Refusal, Sources, Target};
 use palyra_backup::{Contents, Error, Manifest, Progress, Reader, size_text};
 use palyra_client::{Class, Client, wall_ms};
 use palyra_host::files::{Folder, Mode, Replacement};
@@ -65,6 +65,10 @@ pub(super) fn location_of(path: &Path) -> String {
         .to_string()
 }
 
+pub(super) fn is_stdin(path: &Path) -> bool {
+    path == "-" || path == "/dev/stdin"
+}
+
 /// Reads the header of a backup in a file or stream. Fails if both `path` and the key file `kek` are standard input.
 pub(super) fn open(path: &Path, kek: Option<&Path>) -> Result<Reader<'static>> {
     if path.starts_with("s3:") {
@@ -73,7 +77,6 @@ pub(super) fn open(path: &Path, kek: Option<&Path>) -> Result<Reader<'static>> {
             "download it first, for example with aws s3 cp or rclone copy",
         ));
     }
-    let is_stdin = |path: &Path| path == "-" || path == "/dev/stdin";
     if is_stdin(path) && (kek.is_some_and(is_stdin) || io::stdin().is_terminal()) {
         let next = "pipe the backup in, and give the key as a file";
         return Err(Failure::usage(
@@ -243,7 +246,13 @@ pub(super) async fn verify(global: &Global, path: &Path, kek: Option<&Path>) -> 
         .zip(root)
         .is_some_and(|(trust, root)| trust.roots().iter().any(|known| **known == root));
     if let Some(kek) = kek {
-        offline::restore(path, reader, offline::read_kek(kek)?, Target::for_trial())?;
+        offline::restore(
+            path,
+            Some(reader),
+            offline::read_kek(kek)?,
+            Target::for_trial(),
+            Sources::default(),
+        )?;
         if let Some(session) = &session {
             found.record(&session.client, true).await;
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use palyra_backup::Reader;
-use palyra_backup::offline::{KekOutput, Refusal, Request, Restored, Target};
+use palyra_backup::offline::{KekOutput, Refusal, Request, Restored, Sources, Target};
 use palyra_client::Class;
 use palyra_pki::Keyring;
 use serde::de::DeserializeOwned;
@@ -19,14 +19,24 @@ const KEY_FILE_MAX: u64 = 16 * 1024;
 const PIPE: usize = 64 * 1024;
 
 /// Restores the backup that `reader` has opened at `path`, either for real or as a trial. `kek` is the text of a key
-/// file.
-pub(super) fn restore(path: &Path, reader: Reader<'_>, kek: String, target: Target) -> Result<Restored> {
+/// file. Without a reader, `sources` names the backup.
+pub(super) fn restore(
+    path: &Path,
+    reader: Option<Reader<'_>>,
+    kek: String,
+    target: Target,
+    sources: Sources,
+) -> Result<Restored> {
     let request = Request::Restore {
         file: super::file::location_of(path).into(),
         kek,
         target,
+        sources,
     };
-    ask_with(&request, path, reader.into_bytes())
+    match reader {
+        Some(reader) => ask_with(&request, path, reader.into_bytes()),
+        None => ask(&request),
+    }
 }
 
 /// Has `palyrad` run the value of `--kek-command` in the future data directory `dir`.
@@ -100,6 +110,12 @@ pub(super) fn failure(refusal: Refusal) -> Failure {
     // Exit code 75 is reserved for service supervisors.
     let exit = if refusal.exit == 75 { 7 } else { refusal.exit };
     Failure::coded(refusal.code, message.to_owned(), next.to_owned(), exit)
+}
+
+/// The text of several key files, as one.
+pub(super) fn read_keks(paths: &[std::path::PathBuf]) -> Result<String> {
+    let texts: Result<Vec<String>> = paths.iter().map(|path| read_kek(path)).collect();
+    Ok(texts?.join("\n"))
 }
 
 /// The text of a key file.

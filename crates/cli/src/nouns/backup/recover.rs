@@ -8,6 +8,7 @@ use palyra_backup::offline::{Request, Survey, level_note};
 use super::file::place_text;
 use super::offline;
 use super::restore::{NewCluster, report};
+use super::sources::SourceOptions;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::confirm;
@@ -24,9 +25,12 @@ pub(crate) struct Recover {
     folders: Vec<PathBuf>,
     #[command(flatten)]
     new: NewCluster,
-    /// The key encryption key file. Needed if the directories contain no key and their kek.command cannot run here
+    /// The key encryption key file. Needed if the directories contain no key and their kek.command cannot run here,
+    /// or if the log archive has a newer key. It can be repeated
     #[arg(long, value_name = "FILE")]
-    kek: Option<PathBuf>,
+    kek: Vec<PathBuf>,
+    #[command(flatten)]
+    stores: SourceOptions,
     /// Accept the data loss without asking for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -34,13 +38,18 @@ pub(crate) struct Recover {
 
 pub(crate) fn run(global: &Global, recover: &Recover) -> Result {
     let target = recover.new.target(global)?;
-    let kek = recover.kek.as_deref().map(offline::read_kek).transpose()?;
+    let kek = Some(offline::read_keks(&recover.kek)?).filter(|keys| !keys.is_empty());
+    let sources = recover.stores.sources(None)?;
     let folders = recover.folders.iter().map(|dir| {
         dir.canonicalize()
             .map_err(|error| Failure::file("find", dir, &error))
     });
     let survey: Survey = offline::ask(&Request::Survey(folders.collect::<Result<_>>()?))?;
-    let text = survey_text(&survey, target.hold);
+    let text = survey_text(
+        &survey,
+        target.hold,
+        sources.log.as_ref().or(survey.archive.as_ref()),
+    );
     if target.data_dir.is_none() {
         let next = "Nothing was written. To recover, repeat with --data-dir DIR and without --dry-run.";
         return global.out().plain(&survey, &format!("{text}\n{next}\n"));
@@ -55,7 +64,7 @@ pub(crate) fn run(global: &Global, recover: &Recover) -> Result {
             "the same command",
         )?;
     }
-    let restored = offline::ask(&Request::Recover(survey.clone(), target.clone(), kek))?;
+    let restored = offline::ask(&Request::Recover(survey.clone(), target.clone(), kek, sources))?;
     report(global, &recover.new, &target, restored, lost, Some(&survey))
 }
 
@@ -69,7 +78,21 @@ fn loss(survey: &Survey) -> String {
     }
 }
 
-fn survey_text(survey: &Survey, is_held: bool) -> String {
+/// Says how the recovery finds the revocations that only the missing replicas had. Empty if it has no way.
+fn archive_text(survey: &Survey, archive: Option<&String>) -> String {
+    match archive {
+        Some(store) if survey.may_lose_writes => {
+            format!("{store} will be replayed; if it is unreadable or incomplete, the cluster starts held")
+        }
+        Some(store) => format!("{store} will be replayed"),
+        None if survey.from_standby && survey.may_lose_writes => {
+            "none, so the last revocations may be lost, and the cluster starts held".to_owned()
+        }
+        None => String::new(),
+    }
+}
+
+fn survey_text(survey: &Survey, is_held: bool, archive: Option<&String>) -> String {
     let columns = [
         "REPLICA",
         "TERM",
@@ -112,6 +135,7 @@ fn survey_text(survey: &Survey, is_held: bool) -> String {
         ));
     }
     lines.push(("lost", loss(survey)));
+    lines.push(("archive", archive_text(survey, archive)));
     lines.push(("ended", ENDED.to_owned()));
     let level = usable.first().and_then(|best| {
         let restored = palyra_state::cluster::restored_level(best.feature_level, is_held);

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use palyra_backup::offline::{MissingBlobs, Restored, Target};
+use palyra_backup::offline::{MissingBlobs, Replay, Restored, Target};
 use palyra_client::Class;
 use palyra_client::context::{Adding, Contexts, check_name};
 use palyra_pki::{Credential, layout};
@@ -11,8 +11,10 @@ use serde_json::json;
 
 use super::file::{self, blobs_text, contents_text, place_text};
 use super::offline;
-use crate::shared::failure::{Failure, Result};
+use super::sources::SourceOptions;
+use crate::shared::failure::{Failure, PARTIAL, Result};
 use crate::shared::global::Global;
+use crate::shared::output::clock::parse_moment;
 use crate::shared::output::table::facts;
 use crate::shared::preflight::{refuse_context, refuse_existing};
 use crate::shared::values::parse_host;
@@ -23,15 +25,22 @@ const HOLDERS_SHOWN: usize = 20;
 /// The options of `palyra backup restore`.
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The backup file, or - for standard input
+    /// The backup file, its s3:// URL, or - for standard input. A bucket's prefix, or with --log a directory, selects
+    /// the newest scheduled backup there
     file: PathBuf,
-    /// The key encryption key that the cluster used when the backup was made. Use - for standard input
+    /// The key encryption key that the cluster used when the backup was made. Use - for standard input. Repeat it
+    /// for the keys of later rekeys
     #[arg(long, value_name = "FILE", required_unless_present = "kek_command")]
-    kek: Option<PathBuf>,
+    kek: Vec<PathBuf>,
     /// A command line that prints that key, instead of --kek. It becomes kek.command, runs in the data directory, and
     /// the key is not written to disk
     #[arg(long, value_name = "COMMAND", conflicts_with = "kek")]
     kek_command: Option<String>,
+    /// Replay the log only up to this time, and hold the cluster. Examples: 2h (two hours ago), 14:30, RFC 3339
+    #[arg(long, value_name = "TIME", requires = "log")]
+    until: Option<String>,
+    #[command(flatten)]
+    stores: SourceOptions,
     #[command(flatten)]
     new: NewCluster,
 }
@@ -82,18 +91,32 @@ pub(super) fn run(global: &Global, restore: &Restore) -> Result {
         ));
     }
     let mut target = restore.new.target(global)?;
-    let reader = file::open(&restore.file, restore.kek.as_deref())?;
-    let kek = match (&restore.kek, &restore.kek_command) {
-        (Some(path), _) => offline::read_kek(path)?,
-        (None, Some(line)) => {
+    let mut sources = restore.stores.sources(Some(&restore.file))?;
+    if let Some(time) = &restore.until {
+        let time =
+            parse_moment(time).map_err(|cause| Failure::usage(cause, "correct the value of --until"))?;
+        sources.until_ms = Some(time.0);
+    }
+    let piped_key = restore
+        .kek
+        .iter()
+        .map(PathBuf::as_path)
+        .find(|path| file::is_stdin(path));
+    let reader = sources
+        .backup
+        .is_none()
+        .then(|| file::open(&restore.file, piped_key))
+        .transpose()?;
+    let kek = match &restore.kek_command {
+        None => offline::read_keks(&restore.kek)?,
+        Some(line) => {
             let dir = restore.new.data_dir.as_deref().unwrap_or(Path::new("."));
             let output = offline::run_kek_command(line, dir)?;
             target.kek_command = Some(output.command);
             output.keys
         }
-        (None, None) => return Err(Failure::usage("no key was given", "add --kek FILE")),
     };
-    let restored = offline::restore(&restore.file, reader, kek, target.clone())?;
+    let restored = offline::restore(&restore.file, reader, kek, target.clone(), sources)?;
     let lost = "every later change, including revocations: repeat them".to_owned();
     report(global, &restore.new, &target, restored, lost, None)
 }
@@ -127,7 +150,8 @@ impl NewCluster {
     }
 }
 
-/// Saves the new admin's context, and prints what was restored and the next commands.
+/// Saves the new admin's context, and prints what was restored and the next commands. Exits with 12 if the log archive
+/// is incomplete.
 pub(super) fn report(
     global: &Global,
     new: &NewCluster,
@@ -143,15 +167,22 @@ pub(super) fn report(
             "nodes reconnect once a replica listens at one of {former}"
         ));
     }
+    let lost = restored
+        .replay
+        .as_ref()
+        .and_then(loss_after_replay)
+        .unwrap_or(lost);
     let mut lines = summary(&restored, lost);
+    let outcome = match &restored.replay {
+        Some(replay) if replay.problem.is_some() && restored.held => Err(Failure::Silent(PARTIAL)),
+        _ => Ok(()),
+    };
     let mut item = json!(restored);
     item["dry_run"] = target.data_dir.is_none().into();
     item["survey"] = json!(survey);
     let Some(dir) = &target.data_dir else {
-        return global.out().plain(
-            &item,
-            &format!("{}\nThis was a dry run: nothing was written.\n", facts(&lines)),
-        );
+        let text = format!("{}\nThis was a dry run: nothing was written.\n", facts(&lines));
+        return global.out().plain(&item, &text).and(outcome);
     };
     let (context, current) =
         add_context(global, &restored, &credential, new.make_current).map_err(|failure| {
@@ -183,14 +214,46 @@ pub(super) fn report(
         ("current", format!("{current}{effect}")),
         ("note", cleanup + &option),
     ]);
-    let mut next =
-        format!("Next:\n  palyrad run --config {config}\n  palyra cluster join-token --name NAME{option}\n");
-    if restored.held {
-        next += &format!("  palyra cluster open --audit-export DIR{option}\n");
-    }
+    let next = next_commands(&restored, &config, &option);
     (item["context"], item["config"], item["current_context"]) =
         (context.into(), config.into(), current.into());
-    global.out().plain(&item, &format!("{}\n{next}", facts(&lines)))
+    global
+        .out()
+        .plain(&item, &format!("{}\n{next}", facts(&lines)))
+        .and(outcome)
+}
+
+/// The loss, if the replay says more about it than the backup or the data directories do.
+fn loss_after_replay(replay: &Replay) -> Option<String> {
+    let loss = "changes that were not archived yet, but no confirmed ending of access, unless the last \
+                segments were deleted";
+    replay.is_complete().then(|| loss.to_owned())
+}
+
+fn replay_text(replay: &Replay) -> String {
+    let done = format!("{} log entries from {}", replay.entries, replay.source);
+    match &replay.problem {
+        Some(problem) => format!("{done}\nINCOMPLETE: {problem}"),
+        None if replay.entries == 0 => done,
+        None => format!("{done}; the state hashes match"),
+    }
+}
+
+/// The commands that start the new cluster. `option` selects its context.
+fn next_commands(restored: &Restored, config: &str, option: &str) -> String {
+    let mut next =
+        format!("Next:\n  palyrad run --config {config}\n  palyra cluster join-token --name NAME{option}\n");
+    if let Some(export) = restored
+        .replay
+        .as_ref()
+        .and_then(|replay| replay.audit_export.as_ref())
+    {
+        let export = export.display();
+        next += &format!("  palyra cluster open --audit-export {export} --dry-run{option}\n");
+    } else if restored.held {
+        next += &format!("  palyra cluster open --audit-export DIR{option}\n");
+    }
+    next
 }
 
 /// The lines that a dry run prints too.
@@ -198,6 +261,14 @@ fn summary(restored: &Restored, lost: String) -> Vec<(&'static str, String)> {
     let mut lines = vec![
         ("state of", place_text(restored.last_index, restored.last_at_ms)),
         ("restored", contents_text(restored.contents)),
+        ("replayed", restored.replay.iter().map(replay_text).collect()),
+        (
+            "blobs",
+            match restored.restored_blobs {
+                0 => String::new(),
+                count => format!("{count} restored"),
+            },
+        ),
         ("lost", lost),
         ("missing", missing_text(restored)),
         (

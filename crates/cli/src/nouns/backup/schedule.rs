@@ -1,13 +1,12 @@
 //! `palyra backup schedule` and `status`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use palyra_backup::offline::Refusal;
 use palyra_backup::size_text;
 use palyra_client::{Class, Client, wall_ms};
-use palyra_host::text;
 use palyra_proto::backup::v1 as wire;
 use palyra_types::Feature;
 use serde_json::{Value, json};
@@ -26,6 +25,10 @@ const OPTIONS_LEVEL: u32 = Feature::BackupOptions.level();
 /// The error code for a failed test write to the backup destination.
 const TARGET_FAILED: &str = "E1402";
 
+/// The warning for an archive that shares its disk with a replica.
+pub(crate) const OWN_DISK: &str =
+    "the log archive is on the same disk as the leader's data, and would be lost with it";
+
 /// The options of `palyra backup schedule`.
 #[derive(Debug, Args)]
 pub(crate) struct Schedule {
@@ -41,6 +44,12 @@ pub(crate) struct Schedule {
     /// The time between automatic test restores. Use 0s to disable them
     #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = palyra_host::duration::parse)]
     trial_every: Duration,
+    /// Also archive the Raft log, so that a restore loses only seconds, and no confirmed revocation
+    #[arg(long, conflicts_with = "off")]
+    log: bool,
+    /// Also copy the bytes of bundles and files, so that a restored cluster can deploy again
+    #[arg(long, conflicts_with = "off")]
+    blobs: bool,
     #[command(flatten)]
     s3: S3Options,
     /// A PEM file with an extra certificate to trust: a private CA, or the S3 server's self-signed certificate
@@ -57,10 +66,6 @@ pub(crate) struct Schedule {
     off: bool,
 }
 
-fn read(path: &Path) -> Result<String> {
-    text::read_argument(path, text::MAX).map_err(|error| Failure::file("read", path, &error))
-}
-
 impl Schedule {
     /// Builds the request. `variable` looks up an environment variable.
     fn request(
@@ -73,25 +78,15 @@ impl Schedule {
             target: self.to.unwrap_or_default(),
             keep: self.keep,
             trial_every_ms: millis(self.trial_every),
+            log: self.log,
+            blobs: self.blobs,
+            s3_ca: s3::read_ca(self.s3_ca.as_deref())?,
             ..Default::default()
         };
-        if let Some(path) = &self.s3_ca {
-            // Send only the certificates, because the file may also contain the server's private key.
-            let found =
-                palyra_pki::layout::certificates_from_pem(&read(path)?).filter(|found| !found.is_empty());
-            let message = format!("{} contains no certificate in PEM", path.display());
-            let found =
-                found.ok_or_else(|| Failure::usage(message, "give the CA's certificate to --s3-ca"))?;
-            schedule.s3_ca = palyra_pki::layout::certificates_to_pem(&found);
-        }
         let is_bucket = s3::is_bucket(&schedule.target);
         let store = self.s3.read(is_bucket, variable)?;
-        if is_bucket && (store.access_key.is_empty() || store.secret_key.is_empty()) {
-            let next = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-            return Err(Failure::usage(
-                "a bucket needs an access key and its secret",
-                next,
-            ));
+        if is_bucket {
+            store.check_keys()?;
         }
         (schedule.s3_endpoint, schedule.s3_region) = (store.endpoint, store.region);
         (schedule.s3_access_key, schedule.s3_virtual_host) = (store.access_key, store.virtual_host);
@@ -119,6 +114,16 @@ async fn replace(client: &Client, request: wire::SetBackupScheduleRequest) -> Re
             "palyra cluster upgrade status",
         ));
     }
+    let new = request.schedule.clone().unwrap_or_default();
+    if new.log || new.blobs {
+        crate::shared::features::require(client, Feature::Archive, "--log or --blobs").await?;
+    }
+    let old = client
+        .get_backups()
+        .await
+        .ok()
+        .and_then(|known| known.status?.schedule)
+        .unwrap_or_default();
     match client.set_backup_schedule(request).await {
         // Exit with the same code as when the first backup fails.
         Err(error) if error.code == TARGET_FAILED => {
@@ -131,6 +136,12 @@ async fn replace(client: &Client, request: wire::SetBackupScheduleRequest) -> Re
         }
         set => set?,
     };
+    if old.log && !new.log {
+        note("warning: the log is no longer archived; to go on, repeat the command with --log");
+    }
+    if old.blobs && !new.blobs {
+        note("warning: blobs are no longer copied; to go on, repeat the command with --blobs");
+    }
     if is_temporary {
         note("these credentials are temporary: set the schedule again before the session token expires");
     }
@@ -157,8 +168,6 @@ pub(super) async fn set(global: &Global, options: Schedule) -> Result {
     }
     if waits && client.get_backups().await?.hold.is_none() {
         note("the schedule is set; waiting for its first backup");
-        let is_under_way =
-            |status: wire::BackupStatus| status.schedule.is_some() && status.scheduled_at_ms == 0;
         while client.get_backups().await?.status.is_some_and(is_under_way) {
             tokio::time::sleep(LOOKUP_TIMEOUT).await;
         }
@@ -168,6 +177,53 @@ pub(super) async fn set(global: &Global, options: Schedule) -> Result {
     Ok(())
 }
 
+/// Whether a new schedule has neither failed nor completed its first backup, segment and copies.
+fn is_under_way(status: wire::BackupStatus) -> bool {
+    let Some(schedule) = status.schedule else {
+        return false;
+    };
+    let archive = status.archive.unwrap_or_default();
+    let is_incomplete = (schedule.log && archive.index == 0) || archive.blobs_copied < archive.blobs;
+    status.scheduled_at_ms == 0 || (is_incomplete && status.failure.is_empty() && archive.problem.is_empty())
+}
+
+/// The lines about the log archive and the copies of blobs.
+fn archive_facts(status: &wire::BackupStatus, now: u64) -> Vec<(&'static str, String)> {
+    let (Some(schedule), Some(archive)) = (&status.schedule, &status.archive) else {
+        return Vec::new();
+    };
+    let mut facts = Vec::new();
+    if schedule.log && archive.index == 0 {
+        facts.push(("log", "not archived yet".to_owned()));
+    } else if schedule.log {
+        let checked = Moment(archive.checked_at_ms).to_text(now);
+        let text = format!(
+            "archived up to index {}, {}; store checked {checked}",
+            archive.index,
+            lag_text(archive)
+        );
+        facts.push(("log", text));
+    }
+    if schedule.blobs {
+        facts.push((
+            "blobs",
+            format!("{} of {} copied", archive.blobs_copied, archive.blobs),
+        ));
+    }
+    if archive.on_leader_disk {
+        facts.push(("note", OWN_DISK.to_owned()));
+    }
+    facts.push(("problem", archive.problem.clone()));
+    facts
+}
+
+fn lag_text(archive: &wire::ArchiveStatus) -> String {
+    match archive.lag_entries {
+        0 => "no lag".to_owned(),
+        _ => format!("{} behind", span(archive.lag_ms)),
+    }
+}
+
 pub(super) async fn status(global: &Global) -> Result {
     let session = global.open()?;
     show(global, &session.client).await?;
@@ -175,7 +231,7 @@ pub(super) async fn status(global: &Global) -> Result {
     Ok(())
 }
 
-/// Prints the status. Fails if the last scheduled backup failed.
+/// Prints the status. Fails if the last scheduled backup failed, or if the archive has a problem.
 async fn show(global: &Global, client: &Client) -> Result {
     let answer = client.get_backups().await?;
     let (status, now) = (answer.status.unwrap_or_default(), wall_ms());
@@ -207,13 +263,14 @@ async fn show(global: &Global, client: &Client) -> Result {
         }
         None => facts.push(("schedule", "none: palyra backup schedule --help".to_owned())),
     }
+    facts.extend(archive_facts(&status, now));
     facts.extend((!status.failure.is_empty()).then(|| ("failed", status.failure.clone())));
     if status.kek_unexported && (status.schedule.is_some() || status.newest.is_some()) {
         let next = "a restore needs the KEK, which is not exported: palyra vault kek export --out kek.key";
         facts.push(("key", next.to_owned()));
     }
     global.out().one(&to_json(&status), answer.read.into(), &facts)?;
-    if status.failure.is_empty() {
+    if status.failure.is_empty() && status.archive.is_none_or(|archive| archive.problem.is_empty()) {
         Ok(())
     } else {
         Err(Failure::Silent(PROBLEMS))
@@ -235,9 +292,14 @@ pub(crate) fn summary(status: &wire::BackupStatus, now: u64) -> String {
     } else {
         ""
     };
+    let archive = match &status.archive {
+        Some(archive) if !archive.problem.is_empty() => "; the archive is failing".to_owned(),
+        Some(archive) if archive.index != 0 => format!("; log archive: {}", lag_text(archive)),
+        _ => String::new(),
+    };
     match &status.newest {
         Some(file) => format!(
-            "{}{failing}; trial restore: {}",
+            "{}{failing}; trial restore: {}{archive}",
             Moment(file.taken_at_ms).to_text(now),
             trial_text(status, now)
         ),
@@ -253,15 +315,23 @@ pub(crate) fn to_json(status: &wire::BackupStatus) -> Value {
         json!({
             "every_ms": it.every_ms, "target": it.target, "keep": it.keep, "trial_every_ms": it.trial_every_ms,
             "s3_endpoint": it.s3_endpoint, "s3_region": it.s3_region, "next_at": Moment(status.next_at_ms),
-            "s3_access_key": it.s3_access_key,
+            "s3_access_key": it.s3_access_key, "log": it.log, "blobs": it.blobs,
             "s3_virtual_host": it.s3_virtual_host, "s3_ca": it.s3_ca, "has_session_token": status.has_session_token,
+        })
+    });
+    let archive = status.archive.as_ref().map(|archive| {
+        json!({
+            "index": archive.index, "lag_entries": archive.lag_entries, "lag_ms": archive.lag_ms,
+            "checked_at": Moment(archive.checked_at_ms), "on_leader_disk": archive.on_leader_disk,
+            "problem": Some(&archive.problem).filter(|text| !text.is_empty()),
+            "blobs": archive.blobs, "blobs_copied": archive.blobs_copied,
         })
     });
     let failure = Some(&status.failure).filter(|text| !text.is_empty());
     json!({
         "newest": newest, "tried_at": Moment(status.tried_at_ms), "schedule": schedule, "failure": failure,
         "failed_step": Some(&status.failed_step).filter(|step| !step.is_empty()),
-        "kek_unexported": status.kek_unexported,
+        "kek_unexported": status.kek_unexported, "archive": archive,
     })
 }
 

@@ -2,7 +2,9 @@
 
 use clap::Subcommand;
 use palyra_client::Client;
-use palyra_proto::cluster::v1::{JoinTokenInfo, ListJoinTokensRequest, RevokeJoinTokenRequest};
+use palyra_proto::cluster::v1::{
+    JoinTokenInfo, ListJoinTokensRequest, ReplicaSettings, RevokeJoinTokenRequest,
+};
 use serde::Serialize;
 
 use crate::shared::failure::Result;
@@ -70,6 +72,9 @@ view! {
         created_at: Moment = Moment(info.created_at_ms),
         expires_at: Moment = Moment(info.expires_at_ms),
         replica_id: u64,
+        availability_zone: String = info.settings.iter().map(ReplicaSettings::availability_zone).collect(),
+        kind: String = info.settings.as_ref().map_or("voter", ReplicaSettings::kind).to_owned(),
+        prefer_leader: bool = info.settings.as_ref().is_some_and(ReplicaSettings::prefer_leader),
     }
 }
 
@@ -80,6 +85,8 @@ impl Record for View {
         column("STATE").cell(|row, _| row.state.clone()),
         column("EXPIRES").cell(|row, now| row.expires_at.to_text(now)),
         column("CREATED BY").cell(|row, _| row.created_by.clone()),
+        wide("ZONE").cell(|row, _| row.availability_zone.clone()),
+        wide("KIND").cell(|row, _| row.kind.clone()),
         wide("CREATED").cell(|row, now| row.created_at.to_text(now)),
     ];
 

@@ -89,6 +89,7 @@ fn plan(status: &StatusResponse, args: &Args) -> Result<(RemovedReplica, Step)> 
             id: member.id,
             name: member.name.clone(),
             node_addr: member.node_addr.clone(),
+            settings: super::settings::of(member),
         };
         return Ok((old, Step::Remove));
     }
@@ -229,8 +230,10 @@ pub(super) async fn run(global: &Global, client: &Client, args: &Args) -> Result
     let mut facts = vec![("removed", format!("{} (replica {})", old.name, old.id))];
     if let Step::Joined(id, standing) = step {
         replaced.successor_id = Some(id);
+        let is_reserve = status.replicas.iter().any(|new| new.id == id && new.is_reserve());
         let hint = match standing.as_str() {
             "voter" => "nothing is left to do; to replace the successor",
+            _ if is_reserve => "it catches up once its palyrad runs; to abandon it",
             _ => "it becomes a voter once its palyrad runs; to abandon it",
         };
         let next = format!("{hint}: palyra cluster replace {id}");
@@ -245,13 +248,13 @@ pub(super) async fn run(global: &Global, client: &Client, args: &Args) -> Result
         // Create the token first, so that a rejected name removes nothing. The old name is free only after removal.
         // wait.
         if name != old.name {
-            minted = Some(super::mint(global, client, &name, args.ttl).await?);
+            minted = Some(super::mint(global, client, &name, args.ttl, old.settings.clone()).await?);
         }
         remove(client, &old).await?;
     }
     let minted = match minted {
         Some(minted) => minted,
-        None => super::mint(global, client, &name, args.ttl)
+        None => super::mint(global, client, &name, args.ttl, old.settings.clone())
             .await
             .inspect_err(|_| {
                 if global.output.is_table() {

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::fleet::{FleetView, WorkView};
 use super::quorum::{advice, is_catching_up};
+use super::settings::{self, ZoneView};
 use crate::nouns::backup::schedule;
 use crate::nouns::journal::retention::RetentionView;
 use crate::shared::failure::Result;
@@ -42,6 +43,9 @@ struct StatusView {
     session_imbalance: u64,
     fleet: FleetView,
     work: Option<WorkView>,
+    zones: Vec<ZoneView>,
+    #[serde(skip)]
+    sites: String,
     replicas: Vec<ReplicaView>,
     warnings: Vec<String>,
     backups: Option<serde_json::Value>,
@@ -89,12 +93,17 @@ view! {
         disk_inodes: u64,
         disk_sync_us: u64,
         conditions: Vec<String>,
+        availability_zone: String,
+        kind: String,
+        prefer_leader: bool,
+        unaware_nodes: Option<u64>,
     }
 }
 
 impl From<StatusResponse> for StatusView {
     fn from(answer: StatusResponse) -> StatusView {
         let pinned_on = super::upgrade::pinning_replicas(&answer);
+        let sites = settings::lines(&answer);
         let mut replicas: Vec<ReplicaView> = answer.replicas.into_iter().map(ReplicaView::from).collect();
         let head = replicas
             .iter()
@@ -116,6 +125,8 @@ impl From<StatusResponse> for StatusView {
             term: answer.term,
             feature_level: answer.feature_level,
             pinned_on,
+            sites,
+            zones: answer.zones.into_iter().map(ZoneView::from).collect(),
             voters: answer.voters,
             failures_tolerated: answer.failures_tolerated,
             session_imbalance: answer.session_imbalance,
@@ -146,6 +157,8 @@ impl Record for ReplicaView {
             })
         }),
         text("NODES AT").cell(|row, _| row.node_addr.clone()),
+        wide("ZONE").cell(|row, _| row.availability_zone.clone()),
+        wide("KIND").cell(|row, _| row.kind.clone()),
         wide("ID").cell(|row, _| row.id.to_string()),
         wide("APPLIED").cell(|row, _| row.if_reachable(row.applied_index.to_string())),
         wide("LOG").cell(|row, _| row.if_reachable(row.last_log_index.to_string())),
@@ -232,6 +245,7 @@ impl StatusView {
             ("leader", leader),
             ("voters", format!("{}; {tolerates}", self.voters)),
             ("advice", advice(self.voters)),
+            ("sites", self.sites.clone()),
             ("versions", format!("{}; {}", self.versions(), self.level())),
             ("state", self.state()),
             ("disks", self.disks()),

@@ -3,6 +3,7 @@
 mod disks;
 mod public;
 mod work;
+mod zones;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -21,6 +22,7 @@ type Check = fn(&Facts, &mut Findings) -> Option<String>;
 const CHECKS: &[(&str, Check)] = &[
     ("quorum", quorum),
     ("replicas", replicas),
+    ("zones", zones::check),
     ("status", status),
     ("work", work::check),
     ("versions", versions),
@@ -161,7 +163,9 @@ fn replicas(facts: &Facts, found: &mut Findings) -> Option<String> {
                 "its state differs from the majority's",
                 format!("palyra cluster replace {name}"),
             );
-        } else if let Some(vitals) = vitals.filter(|vitals| !vitals.not_ready.is_empty()) {
+        } else if let Some(vitals) =
+            vitals.filter(|vitals| !vitals.not_ready.is_empty() && !replica.is_reserve())
+        {
             found.add(
                 Warning,
                 name,
@@ -519,6 +523,16 @@ fn backups(facts: &Facts, found: &mut Findings) -> Option<String> {
             found.add(Info, "", &ages, "palyra backup verify FILE --kek FILE")
         }
         Some(_) => {}
+    }
+    match (&known.schedule, &known.archive) {
+        (_, Some(archive)) if !archive.problem.is_empty() => {
+            found.add(Warning, "", &ages, "palyra backup status")
+        }
+        (_, Some(archive)) if archive.on_leader_disk => {
+            let fix = "use S3 or a shared mount: palyra backup schedule --help";
+            found.add(Warning, "", crate::nouns::backup::schedule::OWN_DISK, fix);
+        }
+        _ => {}
     }
     if known.kek_unexported && (known.newest.is_some() || known.schedule.is_some()) {
         let evidence =

@@ -12,6 +12,7 @@ use super::{
     Control, Editor, Widget, boxes, choice, choices, control, invalid, is_typed, listed, millis, optional,
 };
 use crate::actions::Action;
+use crate::actions::Outcome;
 use crate::params::Params;
 use crate::visit::{Result, Visit, refusal};
 use crate::words::grouped;
@@ -241,7 +242,7 @@ fn request(noun: &str, given: &Params, known: &Params) -> Result<Params> {
 }
 
 /// Stores the record, and returns the address of its list. Adding never replaces a record, and editing creates none.
-pub(super) async fn save(visit: &Visit<'_>, action: &Action, given: &Params) -> Result<String> {
+pub(super) async fn save(visit: &Visit<'_>, action: &Action, given: &Params) -> Result<Outcome> {
     let ((edits, noun), name) = (subject(action), given.get("name"));
     let known = stored(visit, noun, name).await?;
     if known.is_some() != edits {
@@ -252,6 +253,7 @@ pub(super) async fn save(visit: &Visit<'_>, action: &Action, given: &Params) -> 
         return Err(refusal("invalid", format!("the {noun} {name} {cause}"), next));
     }
     let request = request(noun, given, &known.unwrap_or_default())?;
-    visit.calls.call(action.call, request).await?;
-    Ok(Params::of("done", action.name).at(action.back))
+    let answer = visit.calls.call(action.call, request).await?;
+    let back = Outcome::Redirect(Params::of("done", action.name).at(action.back));
+    Ok(action.warn_if_unconfirmed(&answer, back))
 }

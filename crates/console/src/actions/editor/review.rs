@@ -61,11 +61,10 @@ pub(super) async fn submit(visit: &Visit<'_>, action: &Action, given: &Params) -
             true => policy::request(given),
             false => egress::request(visit, action, given).await?,
         };
-        (visit
-            .calls
-            .call(action.call, request.and("request_id", given.get("request_id"))))
-        .await?;
-        return Ok(Outcome::Redirect(Params::of("done", action.name).at(action.back)));
+        let request = request.and("request_id", given.get("request_id"));
+        let answer = visit.calls.call(action.call, request).await?;
+        let back = Outcome::Redirect(Params::of("done", action.name).at(action.back));
+        return Ok(action.warn_if_unconfirmed(&answer, back));
     }
     let draft = match is_policy {
         true => policy::draft(visit, action, given).await?,

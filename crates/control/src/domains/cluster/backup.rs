@@ -146,8 +146,9 @@ impl Control {
         request: wire::GetBackupsRequest,
     ) -> Result<wire::GetBackupsResponse, Error> {
         let (view, read) = self.read(request.read).await?;
+        let archive = self.archive_status().await;
         Ok(wire::GetBackupsResponse {
-            status: Some(self.backup_status(&view)),
+            status: Some(self.backup_status(&view, archive)),
             read: Some(read),
             hold: super::hold::describe(&view),
         })
@@ -243,6 +244,8 @@ impl Control {
             s3_token_sealed: seal("s3_session_token", request.s3_session_token)?.into(),
             s3_virtual_host: asked.s3_virtual_host,
             s3_ca: layout::certificates_to_pem(&certificates),
+            log: asked.log,
+            blobs: asked.blobs,
         })
     }
 
@@ -307,9 +310,14 @@ impl Control {
         }
     }
 
-    pub(crate) fn backup_status(&self, view: &dyn Read) -> wire::BackupStatus {
+    pub(crate) fn backup_status(
+        &self,
+        view: &dyn Read,
+        archive: Option<wire::ArchiveStatus>,
+    ) -> wire::BackupStatus {
         wire::BackupStatus {
             kek_unexported: self.is_kek_unexported(view),
+            archive,
             ..status(view, self.now_ms(view))
         }
     }
@@ -335,6 +343,8 @@ fn destination(schedule: &Schedule, keys: &Keyring) -> impl PartialEq + use<> {
         every: 0,
         keep: 0,
         trial_every: 0,
+        log: false,
+        blobs: false,
         ..schedule.clone()
     };
     let secrets = [&mut schedule.s3_secret_sealed, &mut schedule.s3_token_sealed]
@@ -349,6 +359,7 @@ fn status(view: &dyn Read, now: u64) -> wire::BackupStatus {
         next_at_ms: known.next_at().map_or(0, |at| at.max(now)),
         failed_step: known.failed_at().map_or("", Step::as_str).to_owned(),
         kek_unexported: false,
+        archive: None,
         has_session_token: known
             .schedule
             .as_ref()
@@ -363,6 +374,8 @@ fn status(view: &dyn Read, now: u64) -> wire::BackupStatus {
             s3_access_key: schedule.s3_access_key,
             s3_virtual_host: schedule.s3_virtual_host,
             s3_ca: schedule.s3_ca,
+            log: schedule.log,
+            blobs: schedule.blobs,
         }),
         newest: known.newest.map(|file| wire::BackupInfo {
             index: file.index,

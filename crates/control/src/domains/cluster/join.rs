@@ -105,6 +105,7 @@ impl Control {
             secret_key_sealed: sealed.into(),
             name: request.name,
             ttl_ms: request.ttl_ms,
+            settings: request.settings.map(super::placement::settings_of).transpose()?,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::TokenMinted(minted) = written.reply else {
@@ -172,6 +173,7 @@ impl Control {
             created_at_ms: token.created_at,
             expires_at_ms: token.expires_at,
             replica_id: token.used_by,
+            settings: token.settings.map(super::placement::settings_info),
         }
     }
 

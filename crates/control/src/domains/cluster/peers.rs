@@ -24,7 +24,10 @@ const TOPIC: &str = "control";
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct CallFrame {
-    #[prost(oneof = "Call", tags = "1, 2, 3, 4, 5, 6, 10, 30, 50, 60, 65, 75, 80, 85, 86")]
+    #[prost(
+        oneof = "Call",
+        tags = "1, 2, 3, 4, 5, 6, 10, 30, 50, 60, 65, 75, 80, 85, 86, 90, 91, 92, 93"
+    )]
     call: Option<Call>,
 }
 
@@ -32,7 +35,7 @@ struct CallFrame {
 struct AnswerFrame {
     #[prost(
         oneof = "Answer",
-        tags = "1, 2, 3, 4, 5, 6, 10, 50, 60, 65, 75, 80, 85, 86, 87"
+        tags = "1, 2, 3, 4, 5, 6, 10, 50, 60, 65, 75, 80, 85, 86, 87, 90, 91, 92, 93"
     )]
     answer: Option<Answer>,
 }
@@ -83,7 +86,7 @@ impl Control {
                 let done = platform::timeout(wait, self.enforced_here(ask.index, &ask.subject))
                     .await
                     .is_ok();
-                let stale = self.check_fresh().is_err();
+                let stale = self.check_quorum_contact().is_err();
                 Answer::Enforced(Enforced { done, stale })
             }
             Call::Status(AskStatus {}) => Answer::Status(self.own_status()),
@@ -111,6 +114,19 @@ impl Control {
                     .run_output_here(ask.dispatch_id, (ask.attempt, ask.line), wait)
                     .await;
                 Answer::Output(or_later(piece, wait).await)
+            }
+            Call::AwaitArchive(ask) => {
+                let wait = Duration::from_millis(ask.wait_ms).min(self.timings().call_timeout);
+                Answer::Archival(self.await_archive_here(ask.index, wait).await.into())
+            }
+            Call::ArchiveStatus(AskStatus {}) => {
+                Answer::ArchiveStatus(self.archive_status_here().unwrap_or_default())
+            }
+            Call::SeesFile(ask) => {
+                Answer::SeesFile(self.sees_archive_file(ask).await.ok_or_else(unsupported)?)
+            }
+            Call::SilentSessions(ms) => {
+                Answer::SilentSessions(self.silent_sessions(Duration::from_millis(ms)))
             }
             Call::HandOver(ask) => Answer::HandedOver(self.hand_over_here(ask.to).await.into()),
             Call::TakeVote(ask) => Answer::VoteTaken(self.take_vote_here(ask.replica_id).await.into()),

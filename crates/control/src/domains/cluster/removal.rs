@@ -50,15 +50,7 @@ impl Control {
         self.barrier().await?;
         let replica_id = request.replica_id;
         self.check_last_copies(replica_id, request.force).await?;
-        let records = cluster::replicas(&self.replica().view());
-        let replicas = self.replica_statuses(records).await;
-        let (going, left): (Vec<_>, Vec<_>) = replicas
-            .iter()
-            .filter(is_voter)
-            .partition(|replica| replica.id == replica_id);
-        // The state machine rejects the removal of the last voter.
-        if !going.is_empty() && !left.is_empty() {
-            check_majority(replica_id, &left, request.force)?;
+        if self.check_vote_is_dispensable(replica_id, request.force).await? {
             self.take_vote(replica_id).await?;
         }
         let written = self
@@ -67,6 +59,28 @@ impl Control {
         Ok(wire::RemoveReplicaResponse {
             write: Some(written.info),
         })
+    }
+
+    /// Fails if the other voters would be too few. Returns whether the replica has a vote that can be taken.
+    pub(super) async fn check_vote_is_dispensable(
+        &self,
+        replica_id: u64,
+        force: bool,
+    ) -> Result<bool, Error> {
+        let mut records = cluster::replicas(&self.replica().view());
+        cluster::check_not_replacing(&records, replica_id)?;
+        records.retain(|record| record.id == replica_id || record.keeps_vote());
+        let replicas = self.replica_statuses(records).await;
+        let (going, left): (Vec<_>, Vec<_>) = replicas
+            .iter()
+            .filter(is_voter)
+            .partition(|replica| replica.id == replica_id);
+        // The state machine rejects the loss of the last voter.
+        if going.is_empty() || left.is_empty() {
+            return Ok(false);
+        }
+        check_majority(replica_id, &left, force)?;
+        Ok(true)
     }
 
     /// Asks the leader to demote a replica to learner, and retries if the leader changes.

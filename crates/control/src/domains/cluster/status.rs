@@ -20,9 +20,10 @@ use crate::components::peer_messages::{Answer, AskStatus, Call, HandOver, OwnSta
 use crate::control::Control;
 use crate::domains::cluster::defects;
 use crate::domains::identity::ca::expiry;
+use crate::domains::journal::retention;
 
 /// How long the status waits for another replica's response.
-const STATUS_TIMEOUT: Duration = Duration::from_millis(1_000);
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// The maximum number of removed replicas in the status: enough to resume an interrupted replacement of all members.
 const REMOVED: usize = palyra_state::limits::REPLICAS;
@@ -57,10 +58,13 @@ impl Control {
         let feature_level = cluster::cluster(&view)
             .ok_or(Error::Unavailable { leader_hint: None })?
             .feature_level;
-        let (replicas, blob_warnings) = tokio::join!(
+        let (mut replicas, blob_warnings, archive) = tokio::join!(
             self.replica_statuses(cluster::replicas(&view)),
-            Box::pin(self.blob_warnings())
+            Box::pin(self.blob_warnings()),
+            Box::pin(self.archive_status())
         );
+        Box::pin(self.count_unaware_nodes(&mut replicas)).await;
+        let backups = self.backup_status(&view, archive);
         let control = self.clone();
         let work = platform::blocking(move || control.work_report()).await;
         let keys = crate::domains::identity::pairing::keys::warnings(&view, self.now_ms(&view));
@@ -76,8 +80,8 @@ impl Control {
             founding_id: self
                 .restored_as()
                 .map_or_else(String::new, |_| self.cluster_id().to_string()),
-            backups: Some(self.backup_status(&view)),
-            journal: Some(crate::domains::journal::retention::status(&view)),
+            zones: super::zones::zones(&replicas),
+            journal: Some(retention::status(&view)),
             trust_domain: self.trust_domain().to_string(),
             leader_id: status.leader.unwrap_or(0),
             term: status.term,
@@ -93,6 +97,7 @@ impl Control {
                 .map(|warning| format!("{}: {warning}; {}", warning.code(), warning.next()))
                 .into_iter()
                 .chain(super::backup::warning(&view, self.now_ms(&view)))
+                .chain(super::archive::warning(&backups))
                 .chain(super::hold::warning(&view))
                 .chain(self.kek_warning(&view))
                 .chain(self.schedule_warnings())
@@ -103,16 +108,11 @@ impl Control {
                 .chain(crate::domains::work::shares::place_warnings(&view))
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(expiry::warnings(&view, self.ca_time(&view)))
-                .chain(replicas.iter().flat_map(condition_warnings))
-                .chain(replicas.iter().flat_map(|one| defects::warnings(one, &replicas)))
-                .chain(self.log_time_warning())
-                .chain(self.other_cluster_warnings())
-                .chain(crate::domains::journal::retention::warnings(
-                    &view,
-                    self.now_ms(&view),
-                ))
+                .chain(self.replica_warnings(&view, &replicas))
+                .chain(retention::warnings(&view, self.now_ms(&view)))
                 .collect(),
             read: Some(self.read_info(view.index())),
+            backups: Some(backups),
             replicas,
         };
         Ok(match of_teams {
@@ -121,22 +121,39 @@ impl Control {
         })
     }
 
+    /// The warnings about the replicas themselves.
+    fn replica_warnings(&self, view: &dyn Read, replicas: &[wire::ReplicaStatus]) -> Vec<String> {
+        replicas
+            .iter()
+            .flat_map(condition_warnings)
+            .chain(replicas.iter().flat_map(|one| defects::warnings(one, replicas)))
+            .chain(replicas.iter().filter_map(super::zones::passive_warning))
+            .chain(super::drill::warning(view, self.now_ms(view)))
+            .chain(self.log_time_warning())
+            .chain(self.other_cluster_warnings())
+            .collect()
+    }
+
     /// Requests the status of each replica that is not removed.
     pub(crate) async fn replica_statuses(&self, mut records: Vec<Record>) -> Vec<wire::ReplicaStatus> {
         records.retain(|record| record.status() != ReplicaStatus::Removed);
         join_all(records.into_iter().map(|record| self.replica_status(record))).await
     }
 
-    async fn replica_status(&self, record: Record) -> wire::ReplicaStatus {
-        let answer = if record.id == self.replica_id() {
-            Some(self.own_status())
-        } else {
-            let asked = self.call_peer(record.id, Call::Status(AskStatus {}), STATUS_TIMEOUT);
-            match platform::timeout(STATUS_TIMEOUT, asked).await {
-                Ok(Ok(Answer::Status(status))) => Some(status),
-                _ => None,
-            }
-        };
+    /// Asks a replica for its own status. Returns `None` if it does not respond.
+    async fn ask_status(&self, id: u64) -> Option<OwnStatus> {
+        if id == self.replica_id() {
+            return Some(self.own_status());
+        }
+        let asked = self.call_peer(id, Call::Status(AskStatus {}), STATUS_TIMEOUT);
+        match platform::timeout(STATUS_TIMEOUT, asked).await {
+            Ok(Ok(Answer::Status(status))) => Some(status),
+            _ => None,
+        }
+    }
+
+    pub(crate) async fn replica_status(&self, record: Record) -> wire::ReplicaStatus {
+        let answer = self.ask_status(record.id).await;
         let reachable = answer.is_some();
         let status = answer.unwrap_or_else(|| OwnStatus {
             role: "unreachable".to_owned(),
@@ -173,6 +190,10 @@ impl Control {
             },
             supported_feature_level: status.supported_level,
             pinned_feature_level: status.pinned_level,
+            availability_zone: record.zone().to_owned(),
+            kind: record.kind().as_str().to_owned(),
+            prefer_leader: record.prefers_leader(),
+            unaware_nodes: None,
             id: record.id,
             status: record.status().as_str().to_owned(),
             name: record.name,
@@ -315,6 +336,11 @@ fn removed(view: &dyn Read) -> Vec<wire::RemovedReplica> {
     records.retain(|record| record.status() == ReplicaStatus::Removed);
     records.sort_by_key(|record| record.removed_at);
     let to_wire = |record: Record| wire::RemovedReplica {
+        settings: record.placement.map(|placement| wire::ReplicaSettings {
+            kind: Some(placement.kind().as_str().to_owned()),
+            availability_zone: Some(placement.zone),
+            prefer_leader: Some(placement.prefers_leader),
+        }),
         id: record.id,
         name: record.name,
         node_addr: record.addresses.node,

@@ -40,6 +40,7 @@ impl Control {
 
     /// Like [`Control::admit_call`], without the staleness check.
     pub fn admit_local_call(&self, peer: &PeerIdentity, access: Access) -> Result<(Control, Caller), Error> {
+        self.check_not_in_drill()?;
         let caller = self.operator_of(peer, access.role)?;
         let restriction = self.restriction_of(&caller);
         access.check(peer.id.id(), &restriction)?;
@@ -134,8 +135,29 @@ impl Control {
         Ok(caller)
     }
 
-    /// Returns [`Error::Stale`] unless this replica had contact with a quorum recently enough to serve callers.
+    /// Fails with [`Error::Stale`] or [`Error::NotServing`] unless this replica may serve callers.
     pub fn check_fresh(&self) -> Result<(), Error> {
+        self.check_not_in_drill()?;
+        self.check_quorum_contact()?;
+        if self.is_passive() {
+            return Err(Error::NotServing {
+                cause: "it is a standby or a spare",
+            });
+        }
+        Ok(())
+    }
+
+    fn check_not_in_drill(&self) -> Result<(), Error> {
+        if self.replica().is_isolated() {
+            return Err(Error::NotServing {
+                cause: "a drill has cut it off",
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns [`Error::Stale`] unless this replica had contact with a quorum recently enough to rely on its state.
+    pub fn check_quorum_contact(&self) -> Result<(), Error> {
         let age = self.quorum_age();
         // Deliberate bug for the fault harness: a stale replica keeps serving.
         if age > self.staleness() && !palyra_fault::planted("stale-serves-on") {

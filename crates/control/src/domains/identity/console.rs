@@ -51,7 +51,7 @@ impl Control {
         let view = self.replica().view();
         let replicas = cluster::replicas(&view);
         let names = replicas.iter().map(|it| (it.id, it.name.clone())).collect();
-        let members = replicas.into_iter().filter(cluster::Replica::is_member);
+        let members = replicas.into_iter().filter(cluster::Replica::serves_clients);
         let others =
             members.filter(|other| other.id != self.replica_id() && !other.addresses.http.is_empty());
         let own = cluster::replica(&view, self.replica_id()).unwrap_or_default();

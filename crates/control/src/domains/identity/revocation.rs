@@ -224,7 +224,7 @@ impl Control {
         }
     }
 
-    /// Returns the replicas that may serve nodes: all members, and recently removed ones that may not know it yet.
+    /// Returns the replicas that may serve clients, including those that may not know yet that they no longer should.
     ///
     /// Replicas from before a restore are left out. They may have a quorum of their own, so their silence would not
     /// show that they have stopped serving.
@@ -235,7 +235,9 @@ impl Control {
         let replicas = cluster::replicas(&view).into_iter();
         let first = backup::restoration(&view).map_or(0, |restored| restored.first_replica);
         replicas
-            .filter(|replica| replica.is_member() || (replica.id >= first && replica.removed_at > earliest))
+            .filter(|replica| {
+                replica.serves_clients() || (replica.id >= first && served_until(replica) > earliest)
+            })
             .map(|replica| (replica.id, replica.name))
             .collect()
     }
@@ -324,6 +326,14 @@ impl Control {
             }
         }
     }
+}
+
+/// When a replica was removed or became passive, whichever was first. 0 if it has never served clients.
+fn served_until(replica: &cluster::Replica) -> u64 {
+    replica
+        .placement
+        .as_ref()
+        .map_or(replica.removed_at, |placement| placement.served_until)
 }
 
 fn say(word: &SharedProgress, reason: String) {

@@ -158,7 +158,7 @@ impl Control {
     pub fn poll_login(&self, secret: TokenSecret) -> Result<wire::PollLoginResponse, Error> {
         self.check_fresh()?;
         let mut members = cluster::replicas(&self.replica().view());
-        members.retain(|one| one.is_member() && !one.addresses.http.is_empty());
+        members.retain(|one| one.serves_clients() && !one.addresses.http.is_empty());
         members.sort_by_key(|one| one.id != self.replica_id());
         Ok(wire::PollLoginResponse {
             approved: self.identify(secret).is_ok(),

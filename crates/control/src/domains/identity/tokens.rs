@@ -328,7 +328,7 @@ impl Control {
     /// Sends a call to all other members, and returns the responses that arrive in time.
     async fn ask_members(&self, call: Call) -> Vec<Answer> {
         let mut others = cluster::replicas(&self.replica().view());
-        others.retain(|replica| replica.is_member() && replica.id != self.replica_id());
+        others.retain(|replica| replica.serves_clients() && replica.id != self.replica_id());
         let wait = Duration::from_millis(PEER_WAIT_MS);
         let asked = others
             .into_iter()

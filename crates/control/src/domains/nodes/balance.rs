@@ -182,7 +182,7 @@ impl Control {
             }
         };
         let members = cluster::replicas(&self.replica().view()).into_iter();
-        let others = members.filter(|it| it.is_member() && it.id != self.replica_id());
+        let others = members.filter(|it| it.serves_clients() && it.id != self.replica_id());
         let counts = join_all(others.map(|it| ask(it.id))).await;
         *self.registry().refuges.lock() = counts.into_iter().flatten().collect();
     }

@@ -71,10 +71,12 @@ impl Control {
     }
 
     fn endpoints_now(&self) -> Vec<Endpoint> {
-        let members = cluster::replicas(&self.replica().view())
+        let mut members = cluster::replicas(&self.replica().view());
+        members.retain(cluster::Replica::is_member);
+        // Nodes need the address of a standby or a spare only after it has taken over.
+        members.sort_by_key(|member| (member.id != self.replica_id(), member.is_passive(), member.id));
+        members
             .into_iter()
-            .filter(cluster::Replica::is_member);
-        let mut endpoints: Vec<Endpoint> = members
             .map(|replica| Endpoint {
                 replica_id: replica.id,
                 node_addr: replica.addresses.node,
@@ -82,9 +84,7 @@ impl Control {
                 quic_addr: replica.addresses.quic,
                 public_addr: replica.addresses.public,
             })
-            .collect();
-        endpoints.sort_by_key(|endpoint| (endpoint.replica_id != self.replica_id(), endpoint.replica_id));
-        endpoints
+            .collect()
     }
 
     /// Gossips this replica's address, and those it has learned, until it stops: at startup, when it learns a new
@@ -130,7 +130,7 @@ impl Control {
         let record = self
             .replica()
             .look(|state| cluster::replica(state, self.replica_id()));
-        self.check_fresh().is_err() || !record.is_none_or(is_known)
+        self.check_quorum_contact().is_err() || !record.is_none_or(is_known)
     }
 
     /// Sends the known addresses to all peers. Returns whether any peer responded.

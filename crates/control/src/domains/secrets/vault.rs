@@ -120,6 +120,7 @@ impl Control {
                 served_by: self.replica_id(),
                 duplicate: false,
                 unchanged: true,
+                ..WriteInfo::default()
             }),
         })
     }

@@ -136,7 +136,10 @@ impl Control {
         ids.retain(|id| !streams.live.lock().contains(id));
         ids.truncate(limits::EXPIRE_BATCH);
         // Deliberate bug for the fault harness: the records stay.
-        if ids.is_empty() || palyra_fault::planted("connections-not-swept") || self.check_fresh().is_err() {
+        if ids.is_empty()
+            || palyra_fault::planted("connections-not-swept")
+            || self.check_quorum_contact().is_err()
+        {
             return Ok(());
         }
         self.propose(self.fresh_id(), self.as_replica(), Abandon { ids })

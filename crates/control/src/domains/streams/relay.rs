@@ -107,7 +107,7 @@ impl Watch {
     /// Returns the reason for cutting the stream now, if there is one.
     async fn reason_to_cut(&mut self) -> Option<&'static str> {
         match self.check().await {
-            Err(Error::Stale { .. }) => Some("stale"),
+            Err(Error::Stale { .. } | Error::NotServing { .. }) => Some("stale"),
             Err(Error::Rejected(it)) if matches!(it.kind(), Code::RoleTooLow | Code::ConnectNeedsAdmin) => {
                 Some("role")
             }

@@ -9,6 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use palyra_proto::access::v1::StoppedRecord;
 use palyra_proto::bulk::v1::{BulkRequest, BulkResponse, BulkResult};
 use palyra_proto::common::v1::{self as common, Page};
+use palyra_proto::common::v1::{ReadInfo, WriteInfo};
 use palyra_replica::View;
 use palyra_state::clock::ProposerClocks;
 use palyra_state::{
@@ -67,6 +68,15 @@ static RUNS: Targets = Targets {
 
 /// Makes the command for one target.
 type Make = fn(Id, &BulkRequest) -> Command;
+
+/// Describes the last of a call's writes, given the index at which a read sees them all.
+fn write_at(read: ReadInfo) -> WriteInfo {
+    WriteInfo {
+        index: read.index,
+        served_by: read.served_by,
+        ..WriteInfo::default()
+    }
+}
 
 impl Control {
     /// Cordons the selected nodes, so that they get no new work.
@@ -320,6 +330,7 @@ impl Control {
             outcomes: BTreeMap::from(outcomes),
             dry_run,
             page: Some(found.page),
+            write: (!dry_run).then(|| write_at(read)),
             read: Some(read),
             warnings,
             new_teams: Vec::new(),

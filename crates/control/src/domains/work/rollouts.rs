@@ -123,6 +123,7 @@ impl Control {
                 served_by: read.served_by,
                 duplicate: true,
                 unchanged: false,
+                ..WriteInfo::default()
             };
             return Ok(self.rollout_change(&view, id, write));
         }

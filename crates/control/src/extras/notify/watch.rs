@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use palyra_platform as platform;
+use palyra_proto::backup::v1::ArchiveStatus;
 use palyra_state::labels::Selector;
 use palyra_state::limits::SECOND;
 use palyra_state::notify::{self, Body, Enqueue, Format, Message, Receiver};
@@ -78,6 +79,8 @@ pub struct Watcher {
     certificates: (u64, Findings),
     /// When the replicas were last asked for their faults, and the findings.
     slow_faults: Option<(u64, Findings)>,
+    /// The state of the log archive before this pass.
+    archive: Option<ArchiveStatus>,
     is_behind: bool,
 }
 
@@ -188,7 +191,8 @@ impl Watcher {
             watch.deployments.step(batch, &watch.selector);
         }
         if conditions::BACKUPS.is_wanted(&it.spec.events) {
-            backups.step(batch, &conditions::BACKUPS, &checks::backups(view, now));
+            let findings = checks::backups(view, self.archive.as_ref(), now);
+            backups.step(batch, &conditions::BACKUPS, &findings);
         }
         if conditions::RECEIVERS.is_wanted(&it.spec.events) {
             receivers.step(batch, &conditions::RECEIVERS, &checks::receivers(all, it, now));
@@ -353,6 +357,7 @@ pub(crate) async fn run(handle: Handle) {
         let (term, since, mut watcher) =
             before.unwrap_or_else(|| (present, platform::now(), Watcher::default()));
         watcher.check_cluster(&handle).await;
+        watcher.archive = handle.archive_status();
         let silent = status
             .peers
             .iter()

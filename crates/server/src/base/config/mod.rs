@@ -259,6 +259,8 @@ pub(crate) struct TimersSection {
     pub(crate) max_staleness: Span<1_000, 60_000>,
     /// The leader closes a replica's node sessions after this long without contact with that replica.
     pub(crate) replica_lost_after: Span<1_000, 600_000>,
+    /// The leader gives a voter's vote to a spare after this long without contact with that voter.
+    pub(crate) replace_after: Span<2_000, 604_800_000>,
     /// The time limit for a graceful shutdown.
     pub(crate) shutdown: Span<500, 120_000>,
     /// How much of the shutdown time is spent gradually asking nodes to disconnect.
@@ -301,6 +303,7 @@ impl Default for TimersSection {
             metered_heartbeat: Span::ms(150_000),
             max_staleness: Span::ms(5_000),
             replica_lost_after: Span::ms(5_000),
+            replace_after: Span::ms(600_000),
             shutdown: Span::ms(8_000),
             drain: Span::ms(4_000),
             balance_after: Span::ms(30_000),

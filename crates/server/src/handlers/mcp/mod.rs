@@ -248,7 +248,7 @@ impl Exchange {
             return String::new();
         };
         let mut replicas = palyra_state::cluster::replicas(&view);
-        replicas.retain(|one| one.is_member() && !one.addresses.http.is_empty());
+        replicas.retain(|one| one.serves_clients() && !one.addresses.http.is_empty());
         let nearest = replicas
             .iter()
             .min_by_key(|one| one.id != self.control.replica_id());

@@ -72,7 +72,7 @@ impl NodePlane {
         };
         let serving = match admitted {
             Ok(_) => !self.control.is_draining(),
-            Err(Error::Stale { .. }) => false,
+            Err(Error::Stale { .. } | Error::NotServing { .. }) => false,
             Err(error) => return Err(error),
         };
         Ok(quic::HealthResponse {

@@ -101,6 +101,13 @@ impl Database {
     ) -> Result<(Database, Manifest), Failure> {
         let refused = |error| refused(file, &error);
         let manifest = reader.manifest().clone();
+        if !manifest.kind.is_state() {
+            let message = format!(
+                "{} is a segment of the log or a copy of a blob; name a file that ends in .backup",
+                file.display()
+            );
+            return Err(Failure::new(Code::Usage, message));
+        }
         files::make_private_dir(db)?;
         check_room(db, reader.size())?;
         reader.unpack(ring, db, read).map_err(refused)?;

@@ -391,6 +391,8 @@ impl Drop for NewDataDir {
             layout::TLS_DIR,
             layout::KEK,
             layout::STARTED,
+            crate::services::blobs::DIRECTORY,
+            super::replay::LATER_AUDIT,
             layout::LOCK,
         ] {
             let path = self.dir.join(name);

@@ -2,17 +2,18 @@
 //! also runs `--kek-command` for `palyra`, so that the command behaves as it will at a start.
 
 use std::io::{self, BufRead as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{SigSet, Signal};
-use palyra_backup::offline::{KekOutput, Request, Restored, Target};
+use palyra_backup::offline::{KekOutput, Replay, Request, Restored, Sources, StoredBackup, Target};
 use palyra_backup::{Progress, Reader};
 use palyra_pki::{Keyring, layout};
 use serde_json::{Value, json};
 
 use super::copy::{self, Database, Scratch};
 use super::found::{Founded, NewDataDir};
-use super::recovery;
+use super::source::Source;
+use super::{blobs, recovery, replay};
 use crate::base::exit::{Code, Failure};
 use crate::data_dir::kek::first_start;
 
@@ -31,11 +32,22 @@ pub(crate) fn answer() -> Result<(), Failure> {
 }
 
 fn carry_out(request: Request) -> Result<Value, Failure> {
+    if matches!(request, Request::Restore { .. }) {
+        // On a signal, `palyra` dies and our standard input closes. Block the signals before any thread starts, so that
+        // this process sees a truncated backup or a new parent, fails, and removes the files that it unpacked.
+        let _ = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]).thread_block();
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .map_err(anyhow::Error::from)?;
+    let _entered = runtime.enter();
     Ok(match request {
         Request::Survey(folders) => json!(recovery::survey(&folders)?),
-        Request::Recover(survey, target, kek) => {
+        Request::Recover(survey, target, kek, sources) => {
             let given = kek.as_deref().map(ring_of).transpose()?.unwrap_or_default();
-            json!(recovery::recover(&survey, &target, given)?)
+            json!(recovery::recover(&survey, &target, given, &sources)?)
         }
         Request::KekCommand { line, dir } => {
             let fetched = first_start::fetch(&line, &dir)?;
@@ -44,19 +56,12 @@ fn carry_out(request: Request) -> Result<Value, Failure> {
                 keys: fetched.ring.to_text().to_string(),
             })
         }
-        Request::Restore { file, kek, target } => {
-            let ring = ring_of(&kek)?;
-            // On a signal, `palyra` dies and our standard input closes. Block the signals here, so that this process
-            // sees a truncated backup, fails, and removes the files that it unpacked.
-            let _ = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]).thread_block();
-            let reader = Reader::new(io::stdin().lock()).map_err(|error| copy::refused(&file, &error))?;
-            let mut progress = Progress::new(reader.size());
-            let read = &mut |bytes| progress.add(bytes);
-            json!(match &target.data_dir {
-                Some(dir) => restore(&file, reader, &ring, &target, dir, read)?,
-                None => trial(&file, reader, &ring, &target, &std::env::temp_dir(), read)?,
-            })
-        }
+        Request::Restore {
+            file,
+            kek,
+            target,
+            sources,
+        } => json!(restore(file, &ring_of(&kek)?, target, &sources)?),
     })
 }
 
@@ -68,45 +73,115 @@ fn source(file: &Path) -> String {
     format!("backup {}", file.file_name().unwrap_or_default().display())
 }
 
-fn restore(
-    file: &Path,
-    reader: Reader<'_>,
-    ring: &Keyring,
-    target: &Target,
+/// Restores a backup. A dry run does the same in a temporary directory, and also verifies the journal.
+fn restore(file: PathBuf, ring: &Keyring, target: Target, sources: &Sources) -> Result<Restored, Failure> {
+    if let Some(dir) = target.data_dir.clone() {
+        let folder = NewDataDir::make(&dir)?;
+        return folder.complete(restore_in(&dir, file, ring, target, sources)?);
+    }
+    let scratch = Scratch::within(&std::env::temp_dir())?;
+    Ok(Restored {
+        cluster_id: String::new(),
+        credential: String::new(),
+        ..restore_in(&scratch.0, file, ring, target, sources)?.report
+    })
+}
+
+fn restore_in(
     dir: &Path,
-    read: &mut dyn FnMut(usize),
-) -> Result<Restored, Failure> {
-    let (folder, size) = (NewDataDir::make(dir)?, reader.size());
-    let (database, manifest) = Database::unpack(file, reader, ring, &dir.join(layout::DB), read)?;
+    file: PathBuf,
+    ring: &Keyring,
+    mut target: Target,
+    sources: &Sources,
+) -> Result<Founded, Failure> {
+    let is_dry_run = target.data_dir.is_none();
+    let (file, reader) = open_backup(file, sources, dir)?;
+    if sources
+        .until_ms
+        .is_some_and(|until| until < reader.manifest().taken_at_ms)
+    {
+        let message = format!(
+            "{} was taken after the time of --until; name an older backup, or the directory or bucket of all",
+            file.display()
+        );
+        return Err(Failure::new(Code::Precondition, message));
+    }
+    let size = reader.size();
+    let mut progress = Progress::new(size);
+    let db = dir.join(layout::DB);
+    let (database, manifest) = Database::unpack(&file, reader, ring, &db, &mut |bytes| progress.add(bytes))?;
+    drop(progress);
+    let replay = replay_log(&database, ring, sources, dir, is_dry_run)?;
+    target.hold |=
+        sources.until_ms.is_some() || replay.as_ref().is_some_and(|replay| replay.problem.is_some());
+    if is_dry_run {
+        database.verify_journal()?;
+    }
+    let mut found = blobs::Found::default();
+    if let Some(location) = &sources.blobs {
+        let source = Source::at(location, &sources.s3)?;
+        found.take_from_store(&database.view()?, &source, ring, dir, !is_dry_run)?;
+    }
     let restored = palyra_state::backup::Backup {
         index: manifest.index,
         taken_at: manifest.taken_at_ms,
         location: file.display().to_string().replace(char::is_control, " "),
         size,
     };
-    let founded = Founded::on(database, ring, target, None, source(file), Some(restored))?;
-    Ok(Restored {
-        last_at_ms: manifest.taken_at_ms,
-        ..folder.complete(founded)?
-    })
+    let mut founded = Founded::on(database, ring, &target, None, source(&file), Some(restored))?;
+    let report = &mut founded.report;
+    if report.last_index == manifest.index {
+        report.last_at_ms = manifest.taken_at_ms;
+    }
+    report.replay = replay;
+    found.add_to(report);
+    Ok(founded)
+}
+
+/// Opens the backup in a store or on standard input, and returns its location too.
+fn open_backup(
+    file: PathBuf,
+    sources: &Sources,
+    scratch: &Path,
+) -> Result<(PathBuf, Reader<'static>), Failure> {
+    let Some(StoredBackup { store, name }) = &sources.backup else {
+        let reader = Reader::new(io::stdin().lock()).map_err(|error| copy::refused(&file, &error))?;
+        return Ok((file, reader));
+    };
+    let source = Source::at(store, &sources.s3)?;
+    let name = match name {
+        Some(name) => name.clone(),
+        None => source.newest_backup(sources.until_ms)?,
+    };
+    Ok((source.location_of(&name), source.open(&name, scratch)?))
+}
+
+fn replay_log(
+    database: &Database,
+    ring: &Keyring,
+    sources: &Sources,
+    dir: &Path,
+    is_dry_run: bool,
+) -> Result<Option<Replay>, Failure> {
+    let Some(location) = &sources.log else {
+        return Ok(None);
+    };
+    let source = Source::at(location, &sources.s3)?;
+    let mut replay = replay::replay(database, &source, ring, sources.until_ms)?;
+    if replay.store_index < replay.from_index {
+        replay.problem.get_or_insert(replay::outdated(replay.store_index));
+    }
+    if replay.stopped_early {
+        replay.problem = replay::export_rest(database, &source, ring, dir)?;
+        replay.audit_export = (!is_dry_run).then(|| dir.join(replay::LATER_AUDIT));
+    }
+    Ok(Some(replay))
 }
 
 /// Tests a backup: restores it under `scratch`, verifies all its data, and removes the copy.
-pub(super) fn trial(
-    file: &Path,
-    reader: Reader<'_>,
-    ring: &Keyring,
-    target: &Target,
-    scratch: &Path,
-    read: &mut dyn FnMut(usize),
-) -> Result<Restored, Failure> {
+pub(super) fn trial(file: &Path, reader: Reader<'_>, ring: &Keyring, scratch: &Path) -> Result<(), Failure> {
     let scratch = Scratch::within(scratch)?;
-    let (database, manifest) = Database::unpack(file, reader, ring, &scratch.0, read)?;
+    let (database, _) = Database::unpack(file, reader, ring, &scratch.0, &mut |_| {})?;
     database.verify_journal()?;
-    Ok(Restored {
-        cluster_id: String::new(),
-        last_at_ms: manifest.taken_at_ms,
-        credential: String::new(),
-        ..Founded::on(database, ring, target, None, source(file), None)?.report
-    })
+    Founded::on(database, ring, &Target::for_trial(), None, source(file), None).map(drop)
 }

@@ -8,13 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use palyra_backup::offline::{Folder, Restored, Survey, Target};
+use palyra_backup::offline::{Folder, Replay, Restored, Sources, Survey, Target};
 use palyra_pki::{Keyring, layout};
 use palyra_replica::offline::{self, Reach};
-use palyra_state::cluster;
+use palyra_state::{backup, cluster, vault};
 
 use super::copy::{self, Database};
 use super::found::{Founded, NewDataDir};
+use super::replay::ReplayError;
+use super::source::Source;
+use super::store::Store;
+use super::{blobs, replay};
 use crate::base::config::Config;
 use crate::base::exit::{Code, Failure, engine_failure, open_failure};
 use crate::data_dir::files::{self, DataDirLock};
@@ -234,6 +238,9 @@ fn judge(all: &[Survivor]) -> Result<Survey, Failure> {
         may_lose_writes: reported > best.reach.last.index
             || sets().any(|voters| voters.difference(&present).count() > voters.len() / 2),
         known_lost_entries: reported.saturating_sub(best.reach.last.index),
+        archive: replay::log_schedule(&best.database)?.map(|schedule| schedule.target),
+        from_standby: cluster::replica(&best.database.view()?, all[0].config.replica.id)
+            .is_some_and(|replica| replica.kind() != cluster::ReplicaKind::Voter),
     })
 }
 
@@ -242,7 +249,12 @@ pub(super) fn survey(paths: &[PathBuf]) -> Result<Survey, Failure> {
 }
 
 /// Creates the new cluster, unless the directories have changed since the operator confirmed the inspection report.
-pub(super) fn recover(told: &Survey, target: &Target, given: Keyring) -> Result<Restored, Failure> {
+pub(super) fn recover(
+    told: &Survey,
+    target: &Target,
+    given: Keyring,
+    sources: &Sources,
+) -> Result<Restored, Failure> {
     let dir = target
         .data_dir
         .as_ref()
@@ -265,17 +277,7 @@ pub(super) fn recover(told: &Survey, target: &Target, given: Keyring) -> Result<
     let db = dir.join(layout::DB);
     best(&all)?.database.0.checkpoint(&db).map_err(engine_failure)?;
     std::fs::set_permissions(&db, std::fs::Permissions::from_mode(0o700)).map_err(anyhow::Error::from)?;
-    let database = Database::open(&db)?;
-    offline::replay(&database.0).map_err(|error| open_failure(&error))?;
-    let from = &all[0].shown;
-    let founded = Founded::on(
-        database,
-        &ring,
-        target,
-        Some(&from.path),
-        format!("folder of {}", from.replica),
-        None,
-    )?;
+    let founded = found(Database::open(&db)?, &all, &ring, target.clone(), sources, dir)?;
     let fences: Vec<_> = all
         .iter()
         .map(|one| one.config.replica.data_dir.join(FENCED))
@@ -292,6 +294,90 @@ pub(super) fn recover(told: &Survey, target: &Target, given: Keyring) -> Result<
                 let _ = files::remove(fence);
             }
         })
+}
+
+/// Brings the copy of the best database up to date, adds its blobs, and makes it a new cluster.
+fn found(
+    database: Database,
+    all: &[Survivor],
+    ring: &Keyring,
+    mut target: Target,
+    sources: &Sources,
+    dir: &Path,
+) -> Result<Founded, Failure> {
+    let survey = judge(all)?;
+    let source = match &sources.log {
+        Some(location) => Some(Source::at(location, &sources.s3)?),
+        None => scheduled_source(&database, ring)?,
+    };
+    // The archive has only committed entries, so it comes before the directory's own log.
+    let replay = match &source {
+        Some(source) if sources.log.is_some() => Some(replay::replay(&database, source, ring, None)?),
+        Some(source) if survey.archive.is_some() => Some(replay_if_readable(&database, source, ring)?),
+        _ => None,
+    };
+    offline::replay(&database.0).map_err(|error| open_failure(&error))?;
+    target.hold |= survey.may_lose_writes
+        && replay
+            .as_ref()
+            .map_or(survey.from_standby, |replay| !replay.is_complete());
+    let mut blobs = blobs::Found::default();
+    let survivors: Vec<PathBuf> = all
+        .iter()
+        .map(|one| one.config.replica.data_dir.clone())
+        .collect();
+    blobs.take_from_survivors(&database.view()?, &survivors, dir)?;
+    if let Some(source) = &source {
+        blobs.take_from_store(&database.view()?, source, ring, dir, true)?;
+    }
+    let from = &all[0].shown;
+    let origin = format!("folder of {}", from.replica);
+    let mut founded = Founded::on(database, ring, &target, Some(&from.path), origin, None)?;
+    founded.report.replay = replay;
+    blobs.add_to(&mut founded.report);
+    Ok(founded)
+}
+
+/// The store of the cluster's own schedule, with the credentials in the state, if it has an archive or blobs.
+fn scheduled_source(database: &Database, ring: &Keyring) -> Result<Option<Source>, Failure> {
+    let view = database.view()?;
+    let Some(schedule) = backup::backups(&view)
+        .schedule
+        .filter(|schedule| schedule.log || schedule.blobs)
+    else {
+        return Ok(None);
+    };
+    let mut ring = ring.clone();
+    ring.add_predecessors(&vault::keks(&view).predecessors);
+    let mut store = Store::new(&schedule, &ring).map_err(|error| {
+        let message = format!(
+            "the keys of {} cannot be read: {error:#}; give --kek FILE",
+            schedule.target
+        );
+        Failure::new(Code::Auth, message)
+    })?;
+    if let Store::Bucket(bucket, _) = &mut store {
+        bucket.hurry();
+    }
+    Ok(Some(Source::new(&schedule.target, store)))
+}
+
+/// Replays the archive. The store may have been lost with the site, so that does not stop the recovery.
+fn replay_if_readable(database: &Database, source: &Source, ring: &Keyring) -> Result<Replay, Failure> {
+    let from_index = database.view()?.index();
+    match replay::replay(database, source, ring, None) {
+        Err(ReplayError::Store(failure)) => {
+            source.check_not_interrupted()?;
+            Ok(Replay {
+                source: source.location.clone(),
+                from_index,
+                entries: database.view()?.index() - from_index,
+                problem: Some(format!("the archive could not be read: {}", cause_of(&failure))),
+                ..Replay::default()
+            })
+        }
+        outcome => Ok(outcome?),
+    }
 }
 
 /// Collects the KEKs from all directories, because during a rekey the chosen directory may lack the key that it needs.

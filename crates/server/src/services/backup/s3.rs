@@ -291,13 +291,38 @@ impl Bucket {
         fetched.with_context(|| self.failed("read", key))
     }
 
+    /// Returns an object's bytes. Stops reading once it has `limit` of them.
+    pub(crate) async fn get_start(&self, key: &str, limit: usize) -> Result<Vec<u8>> {
+        let path = self.path(key)?;
+        let call = &Call::new(Method::GET, &path, &[]);
+        let fetched = self.retry(|| async move {
+            let mut chunks = self.attempt(call).await?.into_body().into_data_stream();
+            let mut bytes = Vec::new();
+            while bytes.len() < limit
+                && let Some(chunk) = within(TIMEOUT, async { Ok(chunks.next().await.transpose()?) }).await?
+            {
+                bytes.extend_from_slice(&chunk);
+            }
+            Ok(bytes)
+        });
+        fetched.await.with_context(|| self.failed("read", key))
+    }
+
     /// Returns all keys that start with `prefix`, sorted and including the prefix.
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<String>> {
+        self.list_after(prefix, "").await
+    }
+
+    /// Like [`Bucket::list`], but asks only for the keys that sort after `after`.
+    pub(crate) async fn list_after(&self, prefix: &str, after: &str) -> Result<Vec<String>> {
         let listed = async {
             let path = format!("/{}", if self.virtual_host { "" } else { &self.name });
             let (mut keys, mut token) = (Vec::new(), None::<String>);
             for _ in 0..PAGES_MAX {
                 let mut query = vec![("list-type", "2"), ("prefix", prefix)];
+                if token.is_none() && after > prefix {
+                    query.push(("start-after", after));
+                }
                 query.extend(token.as_deref().map(|token| ("continuation-token", token)));
                 let page = self
                     .send(&Call::new(Method::GET, &path, &query))

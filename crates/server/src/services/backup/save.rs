@@ -48,10 +48,7 @@ impl Checkpoint {
         let database = Database::open_without_log(&db)?.with_verified_blocks()?;
         let view = database.view()?;
         let keys = copy::keys_of(&view, ring)?;
-        let mut salt = [0; 32];
-        palyra_platform::fill_random(&mut salt);
         let mut manifest = Manifest {
-            salt: hex::encode(salt),
             cluster_id: backup::cluster_id(&view).unwrap_or_default().to_string(),
             index: view.index(),
             taken_at_ms,
@@ -61,8 +58,9 @@ impl Checkpoint {
             kek_id: keys.kek.id(),
             root: layout::certificates_to_pem(&[keys.root.der()]),
             contents: copy::contents_of(&view),
-            parts: Vec::new(),
-        };
+            ..Manifest::default()
+        }
+        .with_salt(&mut palyra_platform::fill_random);
         // Close the database so that its files stop changing.
         drop((view, database));
         manifest.parts = parts_of(&db).map_err(anyhow::Error::from)?;

@@ -11,10 +11,11 @@ mod tests;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use palyra_backup::offline::Target;
+use palyra_backup::archive::parse_backup_name;
 use palyra_backup::{Manifest, Reader};
 use palyra_control::Control;
 use palyra_host::files::{Folder, Mode, Replacement};
@@ -25,15 +26,19 @@ use palyra_state::{cluster, limits};
 use tokio::task::spawn_blocking;
 
 use super::copy::{self, Scratch};
-use super::offline;
 use super::save::Checkpoint;
+use super::source::Source;
 use super::store::{self, Pruning, Retention, Store};
+use super::{offline, replay};
 use crate::base::exit::{Code, Failure};
 
 /// How often the runner checks whether a backup is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying when a backup's outcome could not be recorded, since the backup is then still due.
 const UNRECORDED: Duration = Duration::from_secs(30);
+
+/// Milliseconds that the archiver gets to find a new backup in the store, and to archive the entries up to it.
+const ARCHIVER_TIME: u64 = 5 * limits::SECOND;
 
 /// The step that failed, and why.
 type Failed = (Step, anyhow::Error);
@@ -66,6 +71,8 @@ pub(super) struct Runner {
     tested: Option<String>,
     /// The time at which this replica last transferred leadership because it lacked disk space.
     handed_over_at: u64,
+    /// When this replica last took a backup before its time, because the log archive needed one.
+    restarted_archive_at: u64,
 }
 
 impl Runner {
@@ -77,6 +84,7 @@ impl Runner {
             unfinished: None,
             tested: None,
             handed_over_at: 0,
+            restarted_archive_at: 0,
         }
     }
 
@@ -95,6 +103,9 @@ impl Runner {
     fn due(&self, now: u64) -> Option<(Backups, Option<Unfinished>)> {
         // A held cluster may be a drill, which must not prune the backups of the real one.
         let known = (self.replica.leads() && !self.control.is_held()).then(|| self.known())?;
+        if self.is_needed_by_archive(&known, now) {
+            return Some((known, None));
+        }
         let run = (known.revision, known.scheduled_at);
         let Some(unfinished) = self.unfinished.as_ref().filter(|it| it.run == run) else {
             return (known.next_at()? <= now).then_some((known, None));
@@ -105,6 +116,14 @@ impl Runner {
         }
         let is_due = known.failed_at() == Some(unfinished.step) && unfinished.failed_at + RETRY <= now;
         is_due.then(|| (known, Some(unfinished.clone())))
+    }
+
+    /// Whether the log archive waits for a backup. If the store keeps losing files, that causes one in each [`RETRY`].
+    fn is_needed_by_archive(&self, known: &Backups, now: u64) -> bool {
+        self.control.archive_needs_backup()
+            && known.scheduled_at != 0
+            && now >= known.scheduled_at + ARCHIVER_TIME
+            && now.abs_diff(self.restarted_archive_at) >= RETRY
     }
 
     /// Does the work that is due at `now`, and records its outcome.
@@ -118,6 +137,9 @@ impl Runner {
         };
         if retried.is_none() && self.hands_over(&known, now).await {
             return;
+        }
+        if self.is_needed_by_archive(&known, now) {
+            self.restarted_archive_at = now;
         }
         let mut record = Record {
             revision: known.revision,
@@ -202,10 +224,11 @@ fn own_name(replica: &Replica) -> String {
 
 /// One scheduled backup run, or a retry of its remaining steps.
 struct Run {
+    control: Control,
     replica: Replica,
     known: Backups,
     ring: Keyring,
-    store: Store,
+    store: Arc<Store>,
     location_prefix: String,
     retention: Retention,
     /// See [`Runner::tested`].
@@ -219,7 +242,8 @@ impl Run {
         let is_unexported = runner.control.is_kek_unexported(&runner.replica.view());
         Ok(Run {
             replica: runner.replica.clone(),
-            store: Store::open(&schedule, &ring).await?,
+            control: runner.control.clone(),
+            store: Arc::new(Store::open(&schedule, &ring).await?),
             retention: Retention {
                 cluster_id: runner.control.present_id().to_string(),
                 keep: schedule.keep as usize,
@@ -246,16 +270,44 @@ impl Run {
             None => stored.insert(self.store_new().await.map_err(|error| (Step::Write, error))?),
         };
         let pruning = self.store.plan_pruning(&self.retention).await;
+        let mut replayed = Ok(());
         if tries || pruning.as_ref().is_ok_and(|pruning| self.needs_trial(pruning)) {
             self.try_stored(stored).await?;
             *tried = true;
+            replayed = Box::pin(self.try_archive(&stored.manifest)).await;
         }
         let not_pruned = |error: anyhow::Error| (Step::Prune, error.context("older files were not deleted"));
         let mut pruning = pruning.map_err(not_pruned)?;
         // If the replicas were reset to older copies, the new file sorts before older ones.
         pruning.spare(&store::name_of(&stored.manifest));
         self.store.prune(pruning).await.map_err(not_pruned)?;
-        Ok(())
+        // The new backup has passed, so damage in older segments is no reason to keep them.
+        replayed.map_err(|error| (Step::Trial, error.context("the trial replay of the log archive")))
+    }
+
+    /// Replays the log archive up to the new backup, if the schedule has one.
+    async fn try_archive(&self, newest: &Manifest) -> Result<()> {
+        let Some(schedule) = self.known.schedule.as_ref().filter(|schedule| schedule.log) else {
+            return Ok(());
+        };
+        self.control
+            .await_archive(newest.index, Duration::from_millis(ARCHIVER_TIME))
+            .await;
+        let source = Source {
+            location: schedule.target.clone(),
+            store: Arc::clone(&self.store),
+            runtime: tokio::runtime::Handle::current(),
+            parent: None,
+        };
+        let tested = self
+            .tested
+            .as_deref()
+            .and_then(parse_backup_name)
+            .map(|(_, index)| index);
+        let newest = newest.clone();
+        let ring = self.ring.clone();
+        let scratch = self.scratch.0.clone();
+        Ok(spawn_blocking(move || replay::trial(&source, &newest, tested, &ring, &scratch)).await??)
     }
 
     /// Whether `pruning` may delete the newest file that has passed a trial.
@@ -339,7 +391,7 @@ impl Run {
             &self.scratch.0,
         );
         let file = self.store.get(&name, size, scratch).await.map_err(untried)?;
-        let is_download = matches!(self.store, Store::Bucket(..));
+        let is_download = matches!(*self.store, Store::Bucket(..));
         if is_download && !file.metadata().is_ok_and(|found| found.len() == size) {
             // A proxy's error page or a truncated transfer does not mean that the stored file is damaged.
             return Err(untried(anyhow!(
@@ -380,7 +432,7 @@ fn trial(file: &Path, original: Option<&Path>, ring: &Keyring, scratch: &Path) -
         open()?.verify(&mut |_| {}).map_err(refused)?;
         let _ = std::fs::remove_file(original);
     }
-    offline::trial(file, open()?, ring, &Target::for_trial(), scratch, &mut |_| {}).map(drop)
+    offline::trial(file, open()?, ring, scratch)
 }
 
 fn write(checkpoint: Checkpoint, folder: &Path, own_id: u64) -> Result<(Manifest, u64)> {

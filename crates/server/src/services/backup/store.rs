@@ -3,19 +3,27 @@
 //! Only files that this cluster's schedule created are ever deleted. When a damaged backup is renamed, the original is
 //! deleted only after the copy is stored.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use palyra_backup::Manifest;
+use palyra_backup::archive::{self, Listing, Span};
+use palyra_host::files::{self, Folder, Mode};
 use palyra_pki::{Keyring, Purpose};
 use palyra_state::backup::Schedule;
+use tokio::task::spawn_blocking;
 
 use super::copy;
 use super::s3::{Bucket, Settings};
 
 const SUFFIX: &str = ".backup";
-const DIGITS: usize = 20;
+/// The start of the name of a segment or a blob that is being written.
+const TEMPORARY: &str = ".palyra-partial-";
+/// A temporary file that has not changed for this long has no writer.
+const LEFTOVER_AGE: Duration = Duration::from_secs(24 * 3600);
 /// The name of the write-test file. It is fixed, so a store that rejects deletions keeps only one such file.
 const PROBE: &str = "palyra-write-test";
 /// Pruning gives up after this many failed deletions. A few are tolerated, so that locked files do not block it.
@@ -27,12 +35,9 @@ pub(super) enum Store {
     Bucket(Box<Bucket>, String),
 }
 
-/// Returns a backup's file name. Names sort by log index, so clock changes cannot reorder them.
+/// Returns a backup's file name.
 pub(super) fn name_of(manifest: &Manifest) -> String {
-    format!(
-        "palyra-{}-{:0DIGITS$}{SUFFIX}",
-        manifest.cluster_id, manifest.index
-    )
+    archive::backup_name(&manifest.cluster_id, manifest.index)
 }
 
 /// Returns the name for a backup that is being written or has failed its test restore. There is one such name per
@@ -50,18 +55,23 @@ pub(super) struct Retention {
     pub(super) spare_before: u64,
 }
 
-/// The effect of a [`Retention`] on the files in a store. Both lists start with the oldest file.
+/// The effect of a [`Retention`] on the files in a store. Each list starts with the oldest file.
 #[derive(Default)]
 pub(super) struct Pruning {
     /// The files to delete.
     pub(super) surplus: Vec<String>,
     /// The files that are kept because they are the newest.
     pub(super) newest: Vec<String>,
+    /// The segments of the log archive that no kept backup needs.
+    segments: Vec<String>,
 }
 
 impl Pruning {
     /// Keeps the file `name` in any case.
     pub(super) fn spare(&mut self, name: &str) {
+        if self.surplus.iter().any(|other| other == name) {
+            self.segments.clear();
+        }
         self.surplus.retain(|other| other != name);
     }
 }
@@ -69,23 +79,23 @@ impl Pruning {
 impl Retention {
     /// Decides which of the files `names` are deleted.
     fn plan(&self, names: Vec<String>) -> Pruning {
-        let start = format!("palyra-{}-", self.cluster_id);
-        let indexed = |name: String| {
-            let index = name.strip_prefix(&start)?.strip_suffix(SUFFIX)?;
-            let index: u64 = index.parse().ok().filter(|_| index.len() == DIGITS)?;
-            Some((index, name))
-        };
-        let mut files: Vec<_> = names.into_iter().filter_map(indexed).collect();
-        files.sort();
-        let spared = files
-            .iter()
-            .map(|file| file.0)
-            .rfind(|index| *index < self.spare_before);
-        let newest = files.split_off(files.len().saturating_sub(self.keep));
-        files.retain(|file| Some(file.0) != spared);
+        let Listing {
+            mut backups,
+            mut segments,
+            ..
+        } = Listing::new(&self.cluster_id, &names);
+        let spared = backups.iter().copied().rfind(|index| *index < self.spare_before);
+        let newest = backups.split_off(backups.len().saturating_sub(self.keep));
+        backups.retain(|index| Some(*index) != spared);
+        // The spared backup keeps the segments up to the rekey, which have the same key.
+        let is_spared =
+            |span: &Span| spared.is_some_and(|index| span.last >= index && span.first < self.spare_before);
+        segments.retain(|span| newest.first().is_some_and(|oldest| span.last < *oldest) && !is_spared(span));
+        let name = |index| archive::backup_name(&self.cluster_id, index);
         Pruning {
-            surplus: files.into_iter().map(|file| file.1).collect(),
-            newest: newest.into_iter().map(|file| file.1).collect(),
+            surplus: backups.into_iter().map(name).collect(),
+            newest: newest.into_iter().map(name).collect(),
+            segments: segments.iter().map(|span| span.name(&self.cluster_id)).collect(),
         }
     }
 }
@@ -123,6 +133,31 @@ pub(super) fn unusable(dir: &Path, error: &io::Error) -> anyhow::Error {
     anyhow!(text)
 }
 
+/// Creates the file `name` of `size` bytes in `dir` durably, whole or not at all. It blocks.
+pub(super) fn write_file(
+    dir: &Path,
+    name: &str,
+    size: u64,
+    fill: impl FnOnce(&mut File) -> io::Result<()>,
+) -> Result<()> {
+    copy::check_room(dir, size)?;
+    // A former leader may be writing the same file, so the temporary name is random.
+    let temporary = dir.join(format!("{TEMPORARY}{:016x}", palyra_platform::random_u64()));
+    let written = files::create_new(&temporary, Mode::Secret, Folder::Data).and_then(|mut file| {
+        fill(&mut file)?;
+        file.sync_all()?;
+        std::fs::rename(&temporary, dir.join(name))?;
+        File::open(dir)?.sync_all()
+    });
+    written.map_err(|error| {
+        let _ = std::fs::remove_file(&temporary);
+        match error.kind() {
+            io::ErrorKind::InvalidData => error.into(),
+            _ => unusable(dir, &error),
+        }
+    })
+}
+
 impl Store {
     /// Creates the store from the schedule's target, without contacting it.
     pub(super) fn new(schedule: &Schedule, ring: &Keyring) -> Result<Store> {
@@ -137,16 +172,24 @@ impl Store {
             open(&schedule.s3_secret_sealed)?,
             open(&schedule.s3_token_sealed)?,
         );
-        let bucket = Bucket::new(Settings {
-            endpoint: &schedule.s3_endpoint,
-            region: &schedule.s3_region,
-            bucket,
-            access_key: &schedule.s3_access_key,
-            secret_key: str::from_utf8(&secret)?,
-            session_token: str::from_utf8(&token)?,
-            virtual_host: schedule.s3_virtual_host,
-            ca: &schedule.s3_ca,
-        })?;
+        Store::in_bucket(
+            prefix,
+            Settings {
+                endpoint: &schedule.s3_endpoint,
+                region: &schedule.s3_region,
+                bucket,
+                access_key: &schedule.s3_access_key,
+                secret_key: str::from_utf8(&secret)?,
+                session_token: str::from_utf8(&token)?,
+                virtual_host: schedule.s3_virtual_host,
+                ca: &schedule.s3_ca,
+            },
+        )
+    }
+
+    /// The store below `prefix` in a bucket.
+    pub(super) fn in_bucket(prefix: &str, settings: Settings<'_>) -> Result<Store> {
+        let bucket = Bucket::new(settings)?;
         if !prefix.is_empty() {
             bucket.path(prefix)?;
         }
@@ -265,13 +308,23 @@ impl Store {
         if retention.keep == 0 {
             return Ok(Pruning::default());
         }
-        Ok(retention.plan(self.list(&retention.cluster_id).await?))
+        Ok(retention.plan(
+            self.list(&archive::name_prefix(&retention.cluster_id), "")
+                .await?,
+        ))
     }
 
     /// Deletes the surplus files, and returns their number.
-    pub(super) async fn prune(&self, Pruning { surplus, .. }: Pruning) -> Result<usize> {
+    pub(super) async fn prune(
+        &self,
+        Pruning {
+            surplus, segments, ..
+        }: Pruning,
+    ) -> Result<usize> {
         let mut errors = Vec::new();
-        for name in &surplus {
+        // Another writer may finish its file at any moment, so a failure here means nothing.
+        let _ = self.delete_leftovers().await;
+        for name in surplus.iter().chain(&segments) {
             errors.extend(self.delete(name).await.err());
             if errors.len() == PRUNE_FAILURES {
                 break;
@@ -280,27 +333,84 @@ impl Store {
         errors.into_iter().next().map_or(Ok(surplus.len()), Err)
     }
 
-    async fn list(&self, cluster_id: &str) -> Result<Vec<String>> {
+    /// Lists the cluster's backups and segments that reach `index`.
+    pub(super) async fn listing(&self, cluster_id: &str, index: u64) -> Result<Listing> {
+        let start = archive::name_start(cluster_id, index);
+        let names = self.list(&archive::name_prefix(cluster_id), &start).await?;
+        Ok(Listing::new(cluster_id, &names))
+    }
+
+    /// Returns the names that begin with `start` and sort after `after`.
+    pub(super) async fn list(&self, start: &str, after: &str) -> Result<Vec<String>> {
         let mut names = Vec::new();
         match self {
             Store::Directory(dir) => {
-                let mut entries = tokio::fs::read_dir(dir).await?;
-                while let Some(entry) = entries.next_entry().await? {
+                let unlisted = || format!("cannot list {}", dir.display());
+                let mut entries = tokio::fs::read_dir(dir).await.with_context(unlisted)?;
+                while let Some(entry) = entries.next_entry().await.with_context(unlisted)? {
                     names.extend(entry.file_name().into_string());
                 }
             }
             Store::Bucket(bucket, prefix) => {
-                let keys = bucket.list(&format!("{prefix}palyra-{cluster_id}-")).await?;
+                let keys = bucket
+                    .list_after(&format!("{prefix}{start}"), &format!("{prefix}{after}"))
+                    .await?;
                 names.extend(
                     keys.iter()
                         .filter_map(|key| Some(key.strip_prefix(prefix)?.to_owned())),
                 );
             }
         }
+        names.retain(|name| name.starts_with(start) && name.as_str() > after);
         Ok(names)
     }
 
-    async fn delete(&self, name: &str) -> Result<()> {
+    /// Returns a file's bytes. Stops reading once it has `limit` of them.
+    pub(super) async fn read(&self, name: &str, limit: usize) -> Result<Vec<u8>> {
+        match self {
+            Store::Directory(dir) => {
+                let path = dir.join(name);
+                let reading = spawn_blocking(move || {
+                    let mut bytes = Vec::new();
+                    let read =
+                        File::open(&path).and_then(|file| file.take(limit as u64).read_to_end(&mut bytes));
+                    read.with_context(|| format!("cannot read {}", path.display()))?;
+                    Ok(bytes)
+                });
+                reading.await?
+            }
+            Store::Bucket(bucket, prefix) => bucket.get_start(&format!("{prefix}{name}"), limit).await,
+        }
+    }
+
+    /// Stores a small file durably, whole or not at all.
+    pub(super) async fn write(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
+        match self {
+            Store::Directory(dir) => {
+                let dir = dir.clone();
+                let name = name.to_owned();
+                let size = bytes.len() as u64;
+                spawn_blocking(move || write_file(&dir, &name, size, |file| file.write_all(&bytes))).await?
+            }
+            Store::Bucket(bucket, prefix) => bucket.put_bytes(&format!("{prefix}{name}"), bytes.into()).await,
+        }
+    }
+
+    /// Deletes the temporary files that crashes have left in a directory.
+    async fn delete_leftovers(&self) -> Result<()> {
+        let Store::Directory(dir) = self else {
+            return Ok(());
+        };
+        for name in self.list(TEMPORARY, "").await? {
+            let modified = tokio::fs::metadata(dir.join(&name)).await?.modified()?;
+            if modified.elapsed().is_ok_and(|age| age > LEFTOVER_AGE) {
+                self.delete(&name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delete(&self, name: &str) -> Result<()> {
         match self {
             Store::Directory(dir) => tokio::fs::remove_file(dir.join(name))
                 .await
@@ -377,6 +487,16 @@ mod tests {
         ];
         assert_eq!(keeping(2, 0).plan(names.clone()).surplus, [name("A", 9)]);
         assert_eq!(keeping(1, 50).plan(names).surplus, [name("A", 9)]);
+    }
+
+    #[test]
+    fn retention_keeps_the_segments_of_every_kept_backup() {
+        let segments =
+            [(5, 9), (10, 19), (20, 29), (30, 39)].map(|(first, last)| Span { first, last }.name("A"));
+        let names = [&[name("A", 4), name("A", 15), name("A", 35)], &segments[..]].concat();
+        assert_eq!(keeping(2, 0).plan(names.clone()).segments, segments[..1]);
+        assert_eq!(keeping(1, 0).plan(names.clone()).segments, segments[..3]);
+        assert_eq!(keeping(1, 25).plan(names).segments, segments[..1]);
     }
 
     #[test]

@@ -28,7 +28,18 @@ fn set_schedule(txn: &mut Txn<'_>, command: &SetSchedule) -> Result<(), Reject> 
                 ("keep", new.keep.to_string()),
                 ("endpoint", new.s3_endpoint.clone()),
             ];
-            txn.emit("backup.schedule_set", &new.target, detail);
+            if new.log || new.blobs {
+                let [every, keep, endpoint] = detail;
+                let log = ("log", new.log.to_string());
+                let blobs = ("blobs", new.blobs.to_string());
+                txn.emit(
+                    "backup.schedule_set",
+                    &new.target,
+                    [every, keep, endpoint, log, blobs],
+                );
+            } else {
+                txn.emit("backup.schedule_set", &new.target, detail);
+            }
         }
         (None, Some(old)) => txn.emit("backup.schedule_removed", &old.target, []),
         (None, None) => return Ok(()),

@@ -48,8 +48,12 @@ fn cluster(txn: &mut Txn<'_>, fix: Correction) {
         fix.fields([&mut it.created_at, &mut it.records_tokens_since]);
     });
     txn.change_all(&t::REPLICAS, |it| {
-        fix.fields([&mut it.joined_at, &mut it.removed_at])
+        fix.fields([&mut it.joined_at, &mut it.removed_at]);
+        if let Some(placement) = &mut it.placement {
+            fix.fields([&mut placement.served_until, &mut placement.announced_at]);
+        }
     });
+    txn.change_all(&t::DRILL, |drill| fix.fields([&mut drill.begun_at]));
     txn.change_all(&t::BACKUPS, |it| {
         fix.fields([&mut it.scheduled_at, &mut it.tried_at, &mut it.exported_at]);
         fix.fields(it.newest.as_mut().map(|newest| &mut newest.taken_at));

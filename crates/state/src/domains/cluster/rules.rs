@@ -3,8 +3,8 @@
 use super::levels::{migrate, raise_level};
 use super::{
     Action, Addresses, AdmitReplica, AllocateReplica, AnnounceCertificate, Cluster, Genesis, JoinToken,
-    MintJoinToken, RemoveReplica, Replica, ReplicaStatus, RevokeJoinToken, SetReplicaStatus,
-    UpdateReplicaAddresses, cluster, join_token, join_tokens, replica, replicas,
+    MintJoinToken, Placement, RemoveReplica, Replica, ReplicaStatus, RevokeJoinToken, SetReplicaStatus,
+    UpdateReplicaAddresses, cluster, drill, join_token, join_tokens, placement, replica, replicas,
 };
 use crate::access::{self, Role};
 use crate::actor::Actor;
@@ -31,6 +31,10 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::RaiseFeatureLevel(command) => raise_level(txn, command),
         Action::AnnounceCertificate(command) => announce(txn, command),
         Action::ResetTime(command) => crate::clock::reset(txn, command),
+        Action::SetReplica(command) => placement::set(txn, command),
+        Action::ReplaceVoter(command) => placement::replace(txn, command),
+        Action::BeginDrill(command) => drill::begin(txn, command),
+        Action::RecordDrill(command) => drill::record(txn, command),
     }
 }
 
@@ -64,6 +68,7 @@ fn genesis(txn: &mut Txn<'_>, command: &Genesis) -> Result<Reply, Reject> {
         feature_level: 0,
         max_staleness_ms: 0,
         certificate_not_after: 0,
+        placement: None,
     };
     txn.put(&tables::REPLICAS, 1u64, &first);
     txn.emit(
@@ -123,6 +128,7 @@ fn check_genesis(command: &Genesis) -> Result<(), Reject> {
 pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -> Result<(), Reject> {
     check_replica_name(&restore.replica_name)?;
     check_addresses(&restore.addresses)?;
+    let placement = placement::inherited(txn, &restore.addresses.peer);
     for mut lost in replicas(txn) {
         if lost.status() != ReplicaStatus::Removed {
             set_removed(txn, &mut lost);
@@ -144,6 +150,7 @@ pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -
         addresses: restore.addresses.clone(),
         joined_at: txn.now,
         feature_level: level,
+        placement,
         ..Replica::default()
     };
     txn.put(&tables::REPLICAS, id, &new);
@@ -205,7 +212,9 @@ fn mint_token(txn: &mut Txn<'_>, command: &MintJoinToken) -> Result<Reply, Rejec
         issued_by: txn.actor.to_string(),
         created_at: txn.now,
         revoked_at: 0,
+        settings: command.settings.clone(),
     };
+    first_placement(&token)?;
     txn.put(&tables::JOIN_TOKENS, id, &token);
     rights::record(txn, Kind::JoinToken, id);
     txn.emit(
@@ -220,6 +229,14 @@ fn mint_token(txn: &mut Txn<'_>, command: &MintJoinToken) -> Result<Reply, Rejec
         token_id: id,
         expires_at: token.expires_at,
     }))
+}
+
+/// The placement of the replica that joins with `token`. Fails if the token's settings are invalid.
+fn first_placement(token: &JoinToken) -> Result<Option<Placement>, Reject> {
+    let settings = token.settings.as_ref();
+    settings
+        .map(|settings| settings.applied_to(Placement::default()))
+        .transpose()
 }
 
 /// Deletes the oldest used, revoked or expired token if the table is full.
@@ -303,6 +320,7 @@ fn allocate(txn: &mut Txn<'_>, command: &AllocateReplica) -> Result<Reply, Rejec
         feature_level: 0,
         max_staleness_ms: 0,
         certificate_not_after: 0,
+        placement: first_placement(&token)?,
     };
     txn.put(&tables::REPLICAS, id, &new);
     txn.emit(
@@ -353,7 +371,7 @@ fn admit(txn: &mut Txn<'_>, command: &AdmitReplica) -> Result<Reply, Reject> {
     )?;
     replica.authority_cert_der = command.authority_cert_der.clone();
     replica.set_status(ReplicaStatus::Joining);
-    txn.put(&tables::REPLICAS, replica.id, &replica);
+    placement::store(txn, replica.clone());
     txn.emit(
         "cluster.replica_admitted",
         replica.id,
@@ -419,7 +437,7 @@ fn set_status(txn: &mut Txn<'_>, command: &SetReplicaStatus) -> Result<Reply, Re
         return Err(Reject::new(Code::LastVoter, [&replica.id]));
     }
     replica.set_status(after);
-    txn.put(&tables::REPLICAS, replica.id, &replica);
+    placement::store(txn, replica.clone());
     txn.emit(
         "cluster.replica_status",
         replica.id,
@@ -476,7 +494,7 @@ fn update_addresses(txn: &mut Txn<'_>, command: &UpdateReplicaAddresses) -> Resu
             [("from", before.to_string()), ("to", after.to_string())],
         );
     }
-    txn.put(&tables::REPLICAS, replica.id, &replica);
+    placement::store(txn, replica.clone());
     if has_moved {
         txn.emit(
             "cluster.replica_moved",
@@ -500,6 +518,7 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveReplica) -> Result<Reply, Reject> {
     if replica.status() == ReplicaStatus::Voter && is_last_voter(txn, replica.id) {
         return Err(Reject::new(Code::LastVoter, [&replica.id]));
     }
+    placement::check_not_replacing(&replicas(txn), replica.id)?;
     set_removed(txn, &mut replica);
     Ok(Reply::done())
 }
@@ -507,7 +526,7 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveReplica) -> Result<Reply, Reject> {
 fn set_removed(txn: &mut Txn<'_>, replica: &mut Replica) {
     replica.set_status(ReplicaStatus::Removed);
     replica.removed_at = txn.now;
-    txn.put(&tables::REPLICAS, replica.id, replica);
+    placement::store(txn, replica.clone());
     identity::revoke_all(txn, CertificateKind::Replica, &replica.id.to_string());
     ca::replica_removed(txn, replica.id);
     txn.emit(
@@ -517,7 +536,7 @@ fn set_removed(txn: &mut Txn<'_>, replica: &mut Replica) {
     );
 }
 
-fn known(r: &dyn Read, id: u64) -> Result<Replica, Reject> {
+pub(super) fn known(r: &dyn Read, id: u64) -> Result<Replica, Reject> {
     replica(r, id).ok_or_else(|| Reject::new(Code::NoSuchReplica, [&id]))
 }
 

@@ -54,7 +54,7 @@ const RULES: &[(Rule, &[u8])] = &[
         t::AUTHORITIES.tag, t::KEKS.tag, t::APPROVAL_POLICY.tag, t::POLICY_HEAD.tag, t::POLICY_VERSIONS.tag,
         t::LIMITS.tag, t::SHARES.tag, t::ORIGINS.tag, t::RESTORATION.tag, t::SCHEMAS.tag, t::BLOBS.tag,
         t::BLOB_REFERENCES.tag, t::BLOBS_HELD.tag, t::BLOB_CHARGES.tag, t::BLOB_TOTALS.tag, t::ROLLOUT_TOTALS.tag,
-        t::SECRETS_OF_TOOLS.tag,
+        t::SECRETS_OF_TOOLS.tag, t::DRILL.tag,
     ]),
     (Rule::Device, &[
         t::DEVICES.tag, t::BANS.tag, t::NODES.tag, t::FACTS.tag, t::NODES_UNHEALTHY.tag, t::NODES_DEGRADED.tag,

@@ -57,4 +57,13 @@ refusals! {
     117 ClusterHeld Precondition:
         "the cluster is held after a restore, and admits only the admin {0}",
         "that admin repeats the revocations since the backup, and runs `palyra cluster open`";
+    118 ReplacementUnderWay Precondition:
+        "a spare is taking over the vote of {0}",
+        "repeat the command in a few seconds; `palyra cluster status` shows the voters";
+    119 DrillUnderWay Conflict:
+        "another drill lasts until {0@}",
+        "wait until it is over; `palyra cluster status` shows it";
+    120 DrillWithoutMajority Precondition:
+        "the drill would leave {0} of {1} voters, which is no majority",
+        "choose fewer replicas, or repair the others first: `palyra cluster status`";
 }

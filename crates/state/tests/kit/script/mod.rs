@@ -207,6 +207,7 @@ fn cluster_command(args: &mut Args<'_>, name: &str) -> Command {
         }
         .into(),
         "cluster.announce_certificate" => commands::announce(args.number("id"), &args.certificate()).into(),
+        _ if kit::placement::COMMANDS.contains(&name) => kit::placement::command(args.world, name),
         "cluster.reset_time" => {
             let (state, now) = (&args.world.state, args.world.at);
             cluster::ResetTime {

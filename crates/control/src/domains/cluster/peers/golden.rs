@@ -3,6 +3,7 @@
 //! `UPDATE_EXPECT=1` adds lines for new messages. It never changes a line, because older replicas must still decode it.
 #![allow(clippy::disallowed_methods)]
 
+use palyra_proto::backup::v1::ArchiveStatus;
 use palyra_state::Id;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,39 @@ use crate::components::peer_messages::*;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers.txt");
 
+fn level_7() -> [([&'static str; 2], Call, Answer); 4] {
+    let file = AskFile {
+        directory: "/d".to_owned(),
+        name: "n".to_owned(),
+    };
+    let status = ArchiveStatus {
+        index: 1,
+        ..Default::default()
+    };
+    [
+        (
+            ["call.await_archive", "answer.await_archive"],
+            Call::AwaitArchive(AwaitArchive { index: 1, wait_ms: 2 }),
+            Answer::Archival(1),
+        ),
+        (
+            ["call.archive_status", "answer.archive_status"],
+            Call::ArchiveStatus(AskStatus {}),
+            Answer::ArchiveStatus(status),
+        ),
+        (
+            ["call.sees_file", "answer.sees_file"],
+            Call::SeesFile(file),
+            Answer::SeesFile(true),
+        ),
+        (
+            ["call.silent_sessions", "answer.silent_sessions"],
+            Call::SilentSessions(1),
+            Answer::SilentSessions(2),
+        ),
+    ]
+}
+
 fn addresses() -> Addresses {
     let address = Address {
         replica_id: 1,
@@ -26,7 +60,7 @@ fn addresses() -> Addresses {
     }
 }
 
-fn calls() -> [(&'static str, Call); 15] {
+fn calls() -> impl Iterator<Item = (&'static str, Call)> {
     let id = Id::from_bytes([7; 16]);
     let output = AskOutput {
         dispatch_id: id,
@@ -88,9 +122,11 @@ fn calls() -> [(&'static str, Call); 15] {
         ("call.run_output", Call::RunOutput(output)),
         ("call.addresses", Call::Addresses(addresses())),
     ]
+    .into_iter()
+    .chain(level_7().map(|([name, _], call, _)| (name, call)))
 }
 
-fn answers() -> [(&'static str, Answer); 15] {
+fn answers() -> impl Iterator<Item = (&'static str, Answer)> {
     let problem = || HandedOver {
         problem: "no".to_owned(),
     };
@@ -145,6 +181,8 @@ fn answers() -> [(&'static str, Answer); 15] {
         ("answer.output", Answer::Output(piece)),
         ("answer.addresses", Answer::Addresses(addresses())),
     ]
+    .into_iter()
+    .chain(level_7().map(|([_, name], _, answer)| (name, answer)))
 }
 
 fn status() -> OwnStatus {
@@ -192,8 +230,8 @@ fn peer_messages_match_golden_bytes() {
         (name, AnswerFrame { answer }.encode_to_vec())
     });
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let today = calls.iter().chain(&answers);
-    let today: BTreeMap<&str, String> = today.map(|(name, bytes)| (*name, hex(bytes))).collect();
+    let today = calls.chain(answers);
+    let today: BTreeMap<&str, String> = today.map(|(name, bytes)| (name, hex(&bytes))).collect();
     let text = std::fs::read_to_string(FILE).expect("the file is there");
     let golden: BTreeMap<&str, String> = text
         .lines()

@@ -87,7 +87,7 @@ impl Control {
         if std::mem::replace(offered, state.generation) != state.generation {
             self.offer_to_all(state.generation);
         }
-        self.check_fresh()?;
+        self.check_quorum_contact()?;
         if step < state.step {
             let ready = ReplicaReady {
                 replica_id: self.replica_id(),
@@ -229,7 +229,7 @@ impl Control {
     /// because a start re-signs their copy.
     #[must_use]
     pub fn has_expired_authority(&self) -> bool {
-        let Ok((_, authority)) = self.check_fresh().and_then(|()| self.newest_authority()) else {
+        let Ok((_, authority)) = self.check_quorum_contact().and_then(|()| self.newest_authority()) else {
             return false;
         };
         let validity = self.authorities().describe(authority.der());

@@ -32,7 +32,7 @@ impl Control {
     /// Returns the line to paste, and a warning. `source` is a shell command that prints the key.
     pub(super) async fn install_line(&self, key_name: &str, source: &str) -> (String, String) {
         let mut members = cluster::replicas(&self.replica().view());
-        members.retain(|one| one.is_member() && !one.addresses.http.is_empty());
+        members.retain(|one| one.serves_clients() && !one.addresses.http.is_empty());
         // This replica comes first, because the digests are those of its files.
         members.sort_by_key(|one| one.id != self.replica_id());
         let has_public = members.iter().any(|one| !one.addresses.public.is_empty());

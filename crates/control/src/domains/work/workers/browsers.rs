@@ -373,7 +373,7 @@ impl Control {
             && self.is_ready(&run, Duration::ZERO).await
         {
             let mut members = cluster::replicas(&self.replica().view());
-            members.retain(|one| one.is_member() && !one.addresses.http.is_empty());
+            members.retain(|one| one.serves_clients() && !one.addresses.http.is_empty());
             members.sort_by_key(|one| one.id != self.replica_id());
             let url = |one: &cluster::Replica| format!("wss://{}/v1/browsers/{id}/cdp", one.addresses.http);
             browser.cdp_urls = members.iter().map(url).collect();

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use palyra_proto::backup::v1::ArchiveStatus;
 use palyra_state::cluster::{self, ReplicaStatus};
 use palyra_state::labels::Selector;
 use palyra_state::limits::{DAY, MINUTE, SECOND};
@@ -35,7 +36,7 @@ pub(super) fn patience(it: &Receiver, usual: u64) -> u64 {
     }
 }
 
-/// Checks the voters. `patience` is the silence after which one is lost.
+/// Checks the voters, standbys and spares. `patience` is the silence after which one is lost.
 pub(super) fn replicas(view: &dyn Read, inputs: &Inputs, patience: u64) -> Findings {
     let (voters, up) = voters(view, inputs);
     let summary = match up.saturating_sub(voters.len() / 2 + 1) {
@@ -59,7 +60,13 @@ pub(super) fn replicas(view: &dyn Read, inputs: &Inputs, patience: u64) -> Findi
         };
         (id, finding)
     };
-    voters.into_iter().map(check).collect()
+    let mut passive = cluster::replicas(view);
+    passive.retain(|replica| replica.is_member() && replica.is_passive());
+    let passive = passive.into_iter().map(|replica| {
+        let silent = inputs.silent_ms.get(&replica.id).copied();
+        (replica, silent)
+    });
+    voters.into_iter().chain(passive).map(check).collect()
 }
 
 /// Converts the result of `Control::slow_faults`.
@@ -134,7 +141,42 @@ pub(super) fn degraded_nodes(view: &dyn Read, selector: &Selector, reported: &BT
     all.into_iter().filter_map(check).collect()
 }
 
-pub(super) fn backups(view: &dyn Read, now: u64) -> Findings {
+/// Checks the backup schedule and its archive.
+pub(super) fn backups(view: &dyn Read, status: Option<&ArchiveStatus>, now: u64) -> Findings {
+    let mut findings = scheduled_backups(view, now);
+    if let Some(status) = status {
+        let has_log = backup::backups(view)
+            .schedule
+            .is_some_and(|schedule| schedule.log);
+        findings.insert("archive".to_owned(), archive(status, has_log));
+    }
+    findings
+}
+
+/// Checks the archive. A new leader knows nothing until it has looked at the store.
+fn archive(status: &ArchiveStatus, has_log: bool) -> Finding {
+    let report = |severity, title: &str| {
+        Report::new(
+            severity,
+            title.to_owned(),
+            "archive",
+            "continuous backup",
+            &status.problem,
+        )
+        .with("lag_ms", &status.lag_ms.to_string())
+        .see("/backups".to_owned(), "palyra backup status".to_owned())
+    };
+    let is_complete = (status.index != 0 || !has_log) && status.blobs_copied == status.blobs;
+    if !status.problem.is_empty() {
+        Finding::Problem(report(Severity::Critical, "The continuous backup is failing"))
+    } else if status.problem.is_empty() && is_complete {
+        Finding::Fine(report(Severity::Info, "The continuous backup works again"))
+    } else {
+        Finding::Unknown
+    }
+}
+
+fn scheduled_backups(view: &dyn Read, now: u64) -> Findings {
     let known = backup::backups(view);
     let Some(due) = known.next_at() else {
         return Findings::new();

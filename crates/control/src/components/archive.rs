@@ -1,0 +1,76 @@
+//! The interface to the store of the log archive, and the leader's [`Progress`] in filling it.
+//!
+//! Progress is never written to the log, because each such entry would have to be archived in turn.
+
+use std::sync::{Arc, OnceLock};
+
+use futures::future::BoxFuture;
+use palyra_pki::Keyring;
+use palyra_platform::Instant;
+use palyra_state::backup::Schedule;
+use tokio::sync::watch;
+
+use crate::base::sync::Mutex;
+
+/// A directory or a bucket, as this replica reaches it. Each error is a message for the operator.
+pub trait ArchiveStore: Send + Sync {
+    /// Returns the names that start with `prefix` and sort after `after`.
+    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxFuture<'a, Result<Vec<String>, String>>;
+
+    /// Stores a file durably. The file appears whole or not at all.
+    fn write<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<(), String>>;
+
+    /// Returns the bytes of a segment.
+    fn read<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<u8>, String>>;
+
+    /// Whether this replica finds the file. False if it cannot look.
+    fn has<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool>;
+
+    /// Whether the store is on the same file system as this replica's data.
+    fn is_on_own_disk(&self) -> BoxFuture<'_, bool>;
+}
+
+/// Returns the store of a schedule, without contacting it.
+pub type OpenArchive =
+    Box<dyn Fn(&Schedule, &Keyring) -> Result<Arc<dyn ArchiveStore>, String> + Send + Sync>;
+
+/// How far this leader has archived the log under the present schedule.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress {
+    /// The schedule that the other fields are about.
+    pub(crate) schedule: Option<Schedule>,
+    /// A restore from the store reaches this index.
+    pub(crate) stored: u64,
+    /// The value of `stored` at the last check of the store, from which endings are confirmed.
+    pub(crate) checked: u64,
+    /// The log time of the last listing that found the archive complete.
+    pub(crate) listed_at_ms: u64,
+    /// Why the directory did not count as shared at the last check.
+    pub(crate) not_shared: Option<String>,
+    pub(crate) is_on_own_disk: bool,
+    /// When the archive last had every applied entry, or else when this leader began.
+    pub(crate) caught_up_at: Option<Instant>,
+    /// Why the last attempt failed.
+    pub(crate) failure: Option<String>,
+    /// Whether the archive can continue only after a new backup.
+    pub(crate) needs_backup: bool,
+}
+
+/// The outcome of the leader's last pass over the blobs.
+#[derive(Clone, Debug, Default)]
+pub struct BlobCopies {
+    /// The number of the cluster's blobs that the store has.
+    pub copied: u64,
+    /// Why some blobs were not copied.
+    pub failure: Option<String>,
+}
+
+/// A replica's in-memory state for the archive.
+#[derive(Default)]
+pub(crate) struct Archive {
+    pub(crate) open: OnceLock<OpenArchive>,
+    pub(crate) progress: watch::Sender<Progress>,
+    /// The highest index that a caller has waited for.
+    pub(crate) wanted: watch::Sender<u64>,
+    pub(crate) blobs: Mutex<BlobCopies>,
+}

@@ -1,0 +1,188 @@
+//! Continuous backup: confirmed endings survive the loss of all replicas, and nothing else is called confirmed.
+
+use palyra_tests::lab::{Lab, wait_for};
+
+use super::{as_replica, take_over, write};
+
+const RESTORE: &str = "backup restore store --log store --kek kek.key";
+
+/// Turns on the archive in the directory `store`, with the guide's commands.
+pub(super) fn archive(lab: &Lab) {
+    lab.await_feature_level();
+    let guide = std::fs::read_to_string("../docs/guides/continuous-backup.md").unwrap();
+    let commands = guide.split("```").nth(1).unwrap().trim_start_matches("sh");
+    let commands = commands.replace("s3://backups/fleet", "$PWD/store");
+    lab.sh(format!("set -e; mkdir store {commands}"))
+        .exits(0, "archived up to index");
+}
+
+/// Makes a confirmed ending, which therefore ends a segment. Returns its log index.
+fn add_and_remove(lab: &Lab, name: &str) -> u64 {
+    write(lab, name);
+    let removed = lab.json(format!("operator remove {name} --yes"));
+    assert_eq!(removed["archived"], true);
+    removed["index"].as_u64().unwrap()
+}
+
+#[test]
+fn confirmed_endings_and_blobs_survive_the_loss_of_all_replicas() {
+    let mut lab = Lab::new(3);
+    lab.add_node("honest");
+    lab.add_node("stolen");
+    lab.ok("operator add eve --role admin --out eve.json; palyra context add eve --credential eve.json");
+    lab.ok("context use local");
+    archive(&lab);
+    lab.sh("seq 99999 >file; echo canary >>file; palyra blob put file")
+        .ok();
+    lab.until("backup status", |status| status["archive"]["blobs_copied"] == 1);
+    lab.ok("cluster transfer-leader");
+    lab.stop("stolen");
+    lab.ok("device revoke stolen --reason canary");
+    assert_eq!(lab.json("operator remove eve --yes")["archived"], true);
+    lab.lose(&[1, 2, 3]);
+    lab.sh("! grep -r canary store").ok();
+
+    let restored = lab.json(format!("{RESTORE} --data-dir new {}", as_replica(&lab, 1)));
+    assert!(restored["held"].is_null(), "{restored}");
+    assert_eq!(restored["restored_blobs"], 1);
+    take_over(&mut lab);
+    lab.await_job_on("honest");
+    assert_eq!(lab.field("device get stolen", "status"), "revoked");
+    lab.run("node ls --context eve").exits(3, "");
+    lab.ok("blob get $(sha256sum file | cut -c -64) --out copy && cmp file copy");
+    lab.repeat("backup status", |status| {
+        status.has("on the disk of the only voter")
+    });
+    lab.run("backup restore $(ls store/*.backup | head -n 1) --log store --kek kek.key --dry-run")
+        .exits(12, "a later cluster");
+    lab.run(format!("{RESTORE} --dry-run"))
+        .exits(7, "several clusters");
+}
+
+#[test]
+fn gap_damage_or_a_time_stops_the_replay_and_holds_the_cluster() {
+    let mut lab = Lab::new(2);
+    archive(&lab);
+    write(&lab, "eve");
+    add_and_remove(&lab, "first");
+    lab.sh("date -u +%FT%T.%3NZ >time").ok();
+    lab.ok("operator remove eve --yes");
+    add_and_remove(&lab, "last");
+    lab.lose(&[1, 2]);
+    let dry_run = || lab.run(format!("{RESTORE} --dry-run"));
+    dry_run().exits(0, "state hashes match");
+    lab.sh("cp -r store whole; mkdir empty; ls store/*.log | tail -n 2 | head -n 1 >middle")
+        .ok();
+    lab.sh("truncate -s -1 $(cat middle)").ok();
+    dry_run().exits(12, "are lost, because*is damaged");
+    lab.sh("rm $(cat middle)").ok();
+    dry_run().exits(12, "no segment has entry");
+    dry_run().exits(12, "held*only restored is admitted");
+    lab.sh("rm -r store; mv whole store").ok();
+    lab.run("backup restore store --log empty --kek kek.key --dry-run")
+        .exits(7, "no log archive");
+    lab.run(format!("{RESTORE} --until 2d --dry-run"))
+        .exits(7, "no backup from before");
+
+    let flags = format!("--data-dir new {} --context restored --use", as_replica(&lab, 1));
+    assert_eq!(
+        lab.json(format!("{RESTORE} --until $(cat time) {flags}"))["held"],
+        true
+    );
+    lab.sh("rm -r r1; mv new r1").ok();
+    lab.start_replica(1);
+    lab.retry("node ls");
+    let opened = lab.ok("cluster open --audit-export r1/later-audit --yes");
+    assert!(
+        opened
+            .lines()
+            .any(|line| line.contains("operator eve") && line.ends_with(": removed")),
+        "{opened}"
+    );
+    assert!(!opened.contains("operator first"), "{opened}");
+}
+
+#[test]
+fn failing_store_confirms_nothing_and_an_emptied_one_is_filled_again() {
+    let mut lab = Lab::new(2);
+    archive(&lab);
+    write(&lab, "eve");
+    lab.sh("mv store away").ok();
+    lab.run("operator remove eve --yes")
+        .exits(12, "E1404*in effect*not archived");
+    write(&lab, "meanwhile");
+    lab.run("backup status").exits(14, "not being archived");
+    lab.run("cluster status").exits(0, "E1405");
+    let leader = lab.json("cluster status")["leader_id"].as_u64().unwrap();
+    let metrics = format!("curl -s http://127.0.0.1:{}/metrics", lab.port(leader, 5));
+    lab.sh(metrics).exits(0, "palyra_backup_archive_failing 1");
+
+    lab.sh("mkdir store").ok();
+    lab.retry("backup status");
+    add_and_remove(&lab, "first");
+    // The next confirmation notices the loss, and writes these entries again.
+    lab.sh("rm store/*.log").ok();
+    let index = add_and_remove(&lab, "second");
+    lab.lose(&[1, 2]);
+    assert!(lab.json(format!("{RESTORE} --dry-run"))["last_index"].as_u64() >= Some(index));
+}
+
+#[test]
+fn directory_that_one_replica_does_not_share_confirms_nothing() {
+    let mut lab = Lab::new(3);
+    archive(&lab);
+    // The path leads to another directory in each process.
+    for id in 1..=3 {
+        lab.kill(id);
+        let dir = if id == 3 { "other" } else { "common" };
+        lab.sh(format!("mkdir -p {dir}/store")).ok();
+        lab.serve(
+            &format!("replica-{id}"),
+            format!("env -C {dir} palyrad run --config $PWD/r{id}/palyrad.toml"),
+        );
+    }
+    lab.retry("node ls");
+    lab.ok("backup schedule --to /proc/self/cwd/store --log --no-wait || true");
+    lab.repeat("backup status", |status| status.has("does not share"));
+    write(&lab, "eve");
+    lab.run("operator remove eve --yes")
+        .exits(12, "E1404*do not share");
+}
+
+#[test]
+fn replay_spans_a_rekey_and_a_root_rotation_and_needs_both_keys() {
+    let mut lab = Lab::new(2);
+    archive(&lab);
+    lab.sh("cp store/*.backup first.backup").ok();
+    write(&lab, "eve");
+    lab.ok("vault rekey begin");
+    lab.retry("vault rekey advance");
+    lab.run("operator remove eve --yes")
+        .exits(12, "E1404*not been exported");
+    lab.ok("vault kek export --out second.key");
+    lab.ok("ca rotate root begin");
+    lab.retry("ca status && palyra ca rotate root advance --from distribute");
+    lab.retry("operator renew && palyra ca rotate root advance --from issue");
+    let index = add_and_remove(&lab, "last");
+    lab.lose(&[1, 2]);
+    let restore = "backup restore first.backup --log store --dry-run --kek kek.key";
+    lab.run(restore).exits(12, "sealed under the key");
+    assert!(lab.json(format!("{restore} --kek second.key"))["last_index"].as_u64() >= Some(index));
+}
+
+#[test]
+fn trial_finds_a_damaged_segment_and_a_restore_sees_that_the_archive_was_turned_off() {
+    let lab = Lab::new(2);
+    archive(&lab);
+    add_and_remove(&lab, "first");
+    add_and_remove(&lab, "second");
+    lab.sh("truncate -s -1 $(ls store/*.log | tail -n 2 | head -n 1)")
+        .ok();
+    lab.run("backup schedule --to $PWD/store --log --blobs")
+        .exits(14, "trial replay*is damaged");
+    lab.ok("backup schedule --off");
+    wait_for("the last segment", || {
+        lab.run(format!("{RESTORE} --dry-run"))
+            .has("did not archive its log after that")
+    });
+}
