@@ -9,7 +9,7 @@ previous_release=ddfb04c
 # shellcheck disable=SC2034 # Used by tests/run.
 earlier_releases=(9dfe7bb 6d513a2 f36e38c)
 quick_mutants=M1,M2,M3,M7,M8,M9,M10,M11,M13,M17,M18,M19,M21,M22,M24,K1,K2,K3,W1,W2,W3,D1,D2,D3,D4,D5,D6,D7,D8
-quick_mutants+=,P1,P2,P5,P6,P7,P9,P10,P17,P22,P25,P26,P27,P28,P29,P30,P31,P32,P33,P34
+quick_mutants+=,P1,P2,P5,P6,P7,P9,P10,P17,P22,P25,P26,P27,P28,P29,P30,P31,P32,P33,P34,A1,A2,A3
 
 # A failed check of the text ends the run, so that a long line is reported before anything large is compiled.
 check text    tidy              or_abort tidy
@@ -56,6 +56,8 @@ check full    sim-rollouts      simulation 1..100 --workload rollout
 check full    sim-deployments   simulation 1..100 --workload deployment
 check full    sim-keys          simulation 1..20 --workload key
 check full    sim-notify        simulation 1..10 --workload notify
+check full    sim-archive       simulation 1..20 --workload archive
+check full    sim-spares        simulation 1..20 --workload spare
 check full    bundle-mutants    bundle_mutants
 check full    quick-mutants     jepsen mutants --level sim --only $quick_mutants
 check full    budgets           budgets

@@ -28,6 +28,10 @@ pub(crate) struct Case {
 impl Case {
     /// Whether faults of this kind may be injected.
     pub(crate) fn allows(&self, kind: Kind) -> bool {
+        // These faults make an operator remove a replica, which may lower the number of voters.
+        if self.workload == Workload::Spare && matches!(kind, Kind::Replace | Kind::RuinDisk) {
+            return false;
+        }
         self.broken != Some(Break::NoFaults) && self.only.as_ref().is_none_or(|only| only.contains(&kind))
     }
 

@@ -10,8 +10,8 @@ use palyra_jepsen_check::Kind;
 use palyra_jepsen_check::history::Answer as Told;
 use palyra_platform as platform;
 use palyra_replica::{Replica, View};
-use palyra_state::Reply;
-use palyra_state::cluster::{self as state, ReplicaStatus};
+use palyra_state::cluster::{self as state, ReplicaSettings, ReplicaStatus};
+use palyra_state::{Actor, Reply, limits};
 use serde_json::json;
 
 use crate::chance;
@@ -39,7 +39,7 @@ pub(crate) async fn birth(cluster: &Rc<Cluster>) -> bool {
         return false;
     }
     for id in 2..=cluster.setup.replicas {
-        if invite(cluster).await != Some(id) {
+        if invite(cluster, None).await != Some(id) {
             cluster.problem(format!("replica {id} got another id"));
             return false;
         }
@@ -50,10 +50,21 @@ pub(crate) async fn birth(cluster: &Rc<Cluster>) -> bool {
     true
 }
 
+/// Raises the cluster to this build's feature level.
+pub(crate) async fn raise_level(cluster: &Cluster) {
+    for id in cluster.members() {
+        let _ = cluster.insist(commands::announce_level(id)).await;
+    }
+    let raise = state::RaiseFeatureLevel {
+        level: limits::FEATURE_LEVEL,
+    };
+    let _ = cluster.insist(commands::envelope(Actor::System, raise)).await;
+}
+
 /// Replaces a replica by a new one, on a new disk and under a new id. Only one such change runs at a time.
 pub(crate) async fn replace(cluster: Rc<Cluster>, old: u64) {
     comes_back_wiped(&cluster, old).await;
-    if let Some(new) = invite(&cluster).await {
+    if let Some(new) = invite(&cluster, None).await {
         cluster.world.note(format_args!("r{new} replaces r{old}"));
         cluster.admit(new);
         cluster.start(new).await;
@@ -65,7 +76,7 @@ pub(crate) async fn replace(cluster: Rc<Cluster>, old: u64) {
 
 /// Adds one replica. If a crash interrupts this change, no later change cleans up after it.
 async fn grow(cluster: &Rc<Cluster>) {
-    if let Some(new) = invite(cluster).await {
+    if let Some(new) = invite(cluster, None).await {
         cluster.world.note(format_args!("r{new} comes in"));
         cluster.admit(new);
         cluster.start(new).await;
@@ -103,7 +114,7 @@ async fn comes_back_wiped(cluster: &Cluster, id: u64) {
     let Some((_, Some(name))) = cluster.read(cluster.any_member(), named).await else {
         return;
     };
-    let [mint, allocate] = commands::invite(&name);
+    let [mint, allocate] = commands::invite(&name, None);
     // Ignore the outcome of minting the token: only the allocation's response matters.
     drop(cluster.ask(cluster.any_member(), mint).await);
     let answer = cluster.ask(cluster.any_member(), allocate).await;
@@ -116,10 +127,10 @@ async fn comes_back_wiped(cluster: &Cluster, id: u64) {
 }
 
 /// Registers a new replica in the replicated state, and returns its allocated id.
-async fn invite(cluster: &Cluster) -> Option<u64> {
+pub(crate) async fn invite(cluster: &Cluster, settings: Option<ReplicaSettings>) -> Option<u64> {
     // A removed replica's name may be reused, so one random number is enough to keep the few names distinct.
     let name = format!("r-{:08x}", platform::random_u64() >> 32);
-    let [mint, allocate] = commands::invite(&name);
+    let [mint, allocate] = commands::invite(&name, settings);
     cluster.insist(mint).await?;
     let Some(Reply::ReplicaAllocated(allocated)) = cluster.insist(allocate).await else {
         return None;

@@ -19,6 +19,7 @@ use palyra_state::Read;
 use palyra_state::invariants::{self, Violation};
 use palyra_storage::Engine;
 
+use crate::archive::Store;
 use crate::bus::Bus;
 use crate::chance;
 use crate::disk::SimDisk;
@@ -58,6 +59,8 @@ pub(crate) struct Cluster {
     pub(crate) world: &'static World,
     pub(crate) bus: Bus,
     pub(crate) papers: Papers,
+    /// The store of the log archive.
+    pub(crate) store: Store,
     pub(crate) load: Load,
     pub(crate) history: RefCell<History>,
     /// The history in the format of the shared checkers.
@@ -95,6 +98,7 @@ impl Cluster {
             world,
             bus: Bus::new(world, setup.net.clone()),
             papers: Papers::default(),
+            store: Store::new(world),
             load,
             history: RefCell::default(),
             tape: RefCell::default(),
@@ -111,7 +115,7 @@ impl Cluster {
             oracle: RefCell::new(Oracle::new(world.worst_drift())),
             problems: RefCell::default(),
             setup,
-            timings: load::timings(),
+            timings: load::timings(load),
         });
         (1..=replicas).for_each(|id| cluster.admit(id));
         cluster
@@ -274,11 +278,12 @@ impl Cluster {
             limits: crate::load::limits(),
         };
         let load = self.load;
+        let store = self.store.clone();
         let opening = async move {
             let replica = Replica::open(config, engine, port).await?;
             let control = Control::start(control_config, replica.clone(), keys);
             replica.start();
-            load.start_loops(&control);
+            load.start_loops(&control, store);
             Ok::<_, OpenError>(Running { replica, control })
         };
         platform::scope_sync(life.tag(), || platform::spawn(opening))

@@ -135,14 +135,14 @@ pub(crate) fn restore(papers: &Papers) -> palyra_state::backup::Restore {
 }
 
 /// Builds the two commands that mint a join token and allocate a replica. The second reply has the replica's id.
-pub(crate) fn invite(name: &str) -> [Envelope; 2] {
+pub(crate) fn invite(name: &str, settings: Option<cluster::ReplicaSettings>) -> [Envelope; 2] {
     let token_id = fresh();
     let mint = cluster::MintJoinToken {
         token_id,
         secret_key_sealed: Bytes::from_static(b"sealed"),
         name: name.into(),
         ttl_ms: 0,
-        settings: None,
+        settings,
     };
     let allocate = cluster::AllocateReplica {
         token_id,

@@ -81,6 +81,11 @@ impl SimDisk {
         self.world.raft().power_loss(self.replica, keep);
     }
 
+    /// Returns a copy of the disk's present contents, without its faults.
+    pub(crate) fn copy(&self) -> Arc<Disk> {
+        self.disk.copy()
+    }
+
     /// Injects a fault into a future disk operation.
     pub(crate) fn inject(&self, fault: Fault) {
         self.disk.inject(fault);

@@ -9,6 +9,7 @@ use clap::ValueEnum;
 
 use crate::case::Case;
 use crate::chance::Stream;
+use crate::load::Workload;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -118,7 +119,11 @@ impl Plan {
         let used = drawn_kinds(&mut draw);
         let all: Vec<Kind> = used.iter().copied().filter(|kind| kind.strikes()).collect();
         let kinds = used.into_iter().filter(|kind| case.allows(*kind)).collect();
-        let length = draw.between(LENGTH_MS.0, LENGTH_MS.1);
+        let mut length = draw.between(LENGTH_MS.0, LENGTH_MS.1);
+        // One retry of the archive, or one replacement of a voter, takes seconds.
+        if matches!(case.workload, Workload::Archive | Workload::Spare) {
+            length *= 5;
+        }
         let end_ms = case.horizon.map_or(length, |horizon| {
             u64::try_from(horizon.as_millis()).unwrap_or(u64::MAX)
         });

@@ -13,11 +13,11 @@ use futures::future::join_all;
 use palyra_platform as platform;
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::pairing::{self, CreateKey, Enrol, RevokeKey};
-use palyra_state::{Actor, Envelope, Id, MemRead, Reject, Reply, limits};
+use palyra_state::{Actor, Envelope, Id, MemRead, Reject, Reply};
 use tokio::task::spawn_local;
 
 use crate::cluster::{Cluster, Phase};
-use crate::{chance, commands, connections, health, nemesis, notes, oracle, run};
+use crate::{chance, change, commands, connections, health, nemesis, notes, oracle, run};
 
 pub(crate) const CHECKS: [&str; 6] = [
     "connection.one-end",
@@ -40,13 +40,7 @@ struct Round {
 
 /// Runs the workload and its checks on a bootstrapped cluster.
 pub(crate) async fn live(cluster: &Rc<Cluster>) {
-    for id in cluster.members() {
-        let _ = cluster.insist(commands::announce_level(id)).await;
-    }
-    let raise = palyra_state::cluster::RaiseFeatureLevel {
-        level: limits::FEATURE_LEVEL,
-    };
-    let _ = cluster.insist(commands::envelope(Actor::System, raise)).await;
+    change::raise_level(cluster).await;
     let operator = spawn_local(rounds(cluster.clone()));
     let writer = spawn_local(notes::client(cluster.clone()));
     let connector = spawn_local(connections::client(cluster.clone()));
@@ -156,7 +150,7 @@ async fn rounds(cluster: Rc<Cluster>) -> Vec<Round> {
 }
 
 /// Enrols a new machine, and returns its id if it was admitted. Half of the machines lose the first response.
-async fn machine(cluster: &Cluster, key_id: Id) -> Option<Id> {
+pub(crate) async fn machine(cluster: &Cluster, key_id: Id) -> Option<Id> {
     let device_id = commands::fresh();
     let proof = || {
         let enrol = Enrol {

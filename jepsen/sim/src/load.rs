@@ -9,6 +9,7 @@ use std::time::Duration;
 use palyra_control::{Control, Limits, Timings};
 use palyra_platform as platform;
 
+use crate::archive::Store;
 use crate::{chance, provider, receivers};
 
 /// The client workload of a run.
@@ -44,6 +45,10 @@ pub(crate) enum Workload {
     Deployment,
     /// Notifications go through 20 leader changes to unreliable receivers; every 20th seed has an outage of an hour
     Notify,
+    /// Revocations wait for the log archive in an unreliable store, which is restored at random times
+    Archive,
+    /// Spares replace voters that stay down; the voters return, and leaders and spares die meanwhile
+    Spare,
     /// A mix of workloads, chosen by the seed
     #[default]
     Mix,
@@ -83,6 +88,10 @@ pub(crate) struct Load {
     pub(crate) keys: bool,
     /// Whether replicas send notifications to the simulated receivers.
     pub(crate) notify: bool,
+    /// Whether the leader archives the log. The clients then revoke devices.
+    pub(crate) archive: bool,
+    /// Whether the cluster has spares, which replace dead voters within seconds.
+    pub(crate) spares: bool,
 }
 
 impl Load {
@@ -94,8 +103,35 @@ impl Load {
         }
     }
 
+    /// Clients of several domains, and readers of the journal.
+    fn journal() -> Load {
+        Load {
+            clients: 3,
+            nodes: 2,
+            doors: 1,
+            roaming: 2,
+            readers: 2,
+            ..Load::calm()
+        }
+    }
+
+    /// Register clients, and watchers of their writes.
+    fn watch() -> Load {
+        Load {
+            clients: 4,
+            roaming: 4,
+            settled: 2,
+            // A machine pairs after the faults, so the watchers have a new row to reach.
+            doors: 1,
+            ..Load::calm()
+        }
+    }
+
     /// Starts the background loops of a replica that only some workloads need.
-    pub(crate) fn start_loops(self, control: &Control) {
+    pub(crate) fn start_loops(self, control: &Control, store: Store) {
+        if self.archive {
+            drop(platform::spawn(control.clone().archive_log(store.opener())));
+        }
         if self.schedules || self.tasks {
             drop(platform::spawn(control.clone().run_schedules()));
         }
@@ -137,22 +173,8 @@ impl Workload {
                 ..calm
             },
             Workload::Dispatch => Load { nodes: 4, ..calm },
-            Workload::Journal => Load {
-                clients: 3,
-                nodes: 2,
-                doors: 1,
-                roaming: 2,
-                readers: 2,
-                ..calm
-            },
-            Workload::Watch => Load {
-                clients: 4,
-                roaming: 4,
-                settled: 2,
-                // A machine pairs after the faults, so the watchers have a new row to reach.
-                doors: 1,
-                ..calm
-            },
+            Workload::Journal => Load::journal(),
+            Workload::Watch => Load::watch(),
             Workload::Membership => Load {
                 clients: 4,
                 replaced: true,
@@ -189,15 +211,21 @@ impl Workload {
                 notify: true,
                 ..calm
             },
+            Workload::Archive => Load {
+                clients: 4,
+                archive: true,
+                ..calm
+            },
+            Workload::Spare => Load { spares: true, ..calm },
             Workload::Mix => mix(),
         }
     }
 }
 
 /// Draws the timeouts that all control planes share. They are short because a run lasts only seconds.
-pub(crate) fn timings() -> Timings {
+pub(crate) fn timings(load: Load) -> Timings {
     let heartbeat = chance::between(200, 600);
-    Timings {
+    let mut timings = Timings {
         heartbeat_interval: Duration::from_millis(heartbeat),
         heartbeat_timeout: Duration::from_millis(2 * heartbeat + chance::between(200, 1_500)),
         max_staleness: Duration::from_millis(chance::between(1_000, 2_500)),
@@ -211,7 +239,11 @@ pub(crate) fn timings() -> Timings {
             .is_multiple_of(2)
             .then(|| Duration::from_millis(heartbeat)),
         ..Timings::default()
+    };
+    if load.spares {
+        timings.replace_after = timings.replica_lost_after + Duration::from_millis(chance::below(1_000));
     }
+    timings
 }
 
 /// Returns the replicas' limits. Even the few nodes of a seed count as uneven, so that sessions move during faults.
@@ -250,6 +282,8 @@ fn mix() -> Load {
         deployments: false,
         keys: false,
         notify: false,
+        archive: false,
+        spares: false,
     }
 }
 
@@ -278,6 +312,8 @@ mod tests {
                 Workload::Membership => assert!(load.replaced),
                 Workload::Failover => assert!(load.steady > 0),
                 Workload::Schedule => assert!(load.schedules && load.nodes > 0),
+                Workload::Archive => assert!(load.archive),
+                Workload::Spare => assert!(load.spares),
                 Workload::Key => assert!(load.keys),
                 Workload::Notify => assert!(load.notify && load.nodes > 0),
                 Workload::Task => assert!(load.tasks && load.nodes > 0),

@@ -6,6 +6,7 @@
 //! 132` looks for a smaller run that fails in the same way.
 
 mod agents;
+mod archive;
 mod breaks;
 mod bus;
 mod case;
@@ -51,6 +52,7 @@ mod schedules;
 mod seeds;
 mod setup;
 mod shrink;
+mod spares;
 mod tasks;
 mod watchers;
 mod workers;
@@ -161,7 +163,7 @@ fn main() -> ExitCode {
     fork::warm_up();
     if matches!(
         args.workload,
-        Workload::Schedule | Workload::Notify | Workload::Deployment
+        Workload::Schedule | Workload::Notify | Workload::Deployment | Workload::Archive | Workload::Spare
     ) {
         fork::allow_long_seeds();
     }

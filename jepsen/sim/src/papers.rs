@@ -95,6 +95,11 @@ impl Papers {
         &STOCK.domain
     }
 
+    /// The cluster's KEK.
+    pub(crate) fn kek(&self) -> &Kek {
+        &STOCK.kek
+    }
+
     /// Returns the root CA's certificate.
     pub(crate) fn root_der(&self) -> Vec<u8> {
         STOCK.root.der().to_vec()

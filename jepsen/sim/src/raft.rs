@@ -120,6 +120,12 @@ impl Raft {
         self.changes.insert(replica, change);
     }
 
+    /// Returns the index and the voter sets of each membership entry after `index` that any replica has written.
+    pub(crate) fn memberships_after(&self, index: u64) -> Vec<(u64, Vec<BTreeSet<u64>>)> {
+        let later = self.voters.iter().filter(|(place, _)| place.index > index);
+        later.map(|(place, sets)| (place.index, sets.clone())).collect()
+    }
+
     fn problem(&mut self, check: &str, replica: u64, what: &str) {
         self.problems.push(format!("{check}: r{replica} {what}"));
     }

@@ -69,6 +69,8 @@ fn by_load(workload: Workload) -> &'static [&'static [&'static str]] {
         Workload::Notify => &[&["webhook-repeated-to-flaky", "webhook-replaced"]],
         Workload::Rollout => &[ROLLOUTS],
         Workload::Deployment => &[DEPLOYMENTS],
+        Workload::Archive => &[ARCHIVE],
+        Workload::Spare => &[SPARES],
         Workload::Watch => &[WATCH],
         Workload::Mix => &[PAIRING, REVOCATION, LEASES, DISPATCHES, WATCH],
     }
@@ -119,6 +121,22 @@ const DEPLOYMENTS: &[&str] = &[
     "machine-ends-stuck",
     "quiet-disturbed-by-stale-replica",
     "secret-withdrawn",
+];
+const ARCHIVE: &[&str] = &[
+    "ending-replayed",
+    "ending-unconfirmed",
+    "log-purged",
+    "power-all",
+    "store-read-failed",
+    "store-response-lost",
+    "store-write-refused",
+];
+const SPARES: &[&str] = &[
+    "change-cut-short",
+    "replacement-leader-died",
+    "replacement-spare-died",
+    "replacement-voter-returned",
+    "vote-moved",
 ];
 const PAIRING: &[&str] = &["code-raced", "approval-raced"];
 const REVOCATION: &[&str] = &[
@@ -209,7 +227,7 @@ impl Reached {
 
     /// Returns the names that a range of `seeds` seeds should have reached but did not.
     pub(crate) fn missing(&self, workload: Workload, seeds: u64) -> Vec<&'static str> {
-        // These workloads have no register clients, so they cannot reach the code paths in `NEEDED` and `RARE`.
+        // These workloads lack the usual register clients, so they cannot reach all paths in `NEEDED` and `RARE`.
         let has_clients = !matches!(
             workload,
             Workload::Key
@@ -218,6 +236,8 @@ impl Reached {
                 | Workload::Rollout
                 | Workload::Notify
                 | Workload::Deployment
+                | Workload::Archive
+                | Workload::Spare
         );
         let needed = if seeds >= MANY_SEEDS && has_clients {
             NEEDED

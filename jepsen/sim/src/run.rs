@@ -67,6 +67,10 @@ pub(crate) async fn whole(world: &'static World, setup: Setup, workload: Workloa
             crate::keys::live(&cluster).await;
         } else if cluster.load.notify {
             crate::notify::live(&cluster, devices.nodes[0]).await;
+        } else if cluster.load.archive {
+            crate::archive::live(&cluster).await;
+        } else if cluster.load.spares {
+            crate::spares::live(&cluster, devices.registers[0]).await;
         } else if cluster.load.tasks {
             tasks::live(&cluster, devices.nodes[0]).await;
         } else {
@@ -279,7 +283,7 @@ pub(crate) async fn keep_up(cluster: Rc<Cluster>) {
     }
 }
 
-async fn ended(cluster: &Cluster, tasks: Vec<JoinHandle<()>>) {
+pub(crate) async fn ended(cluster: &Cluster, tasks: Vec<JoinHandle<()>>) {
     for task in tasks {
         if let Err(died) = task.await {
             cluster.problem(format!("a client did not end: {died}"));
@@ -378,6 +382,18 @@ pub(crate) async fn final_states(cluster: &Cluster) -> Vec<(u64, MemRead)> {
         }
         platform::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Checks that nothing has panicked, and that the replicas end with the same valid state. Returns that state.
+pub(crate) async fn check_replicas(cluster: &Cluster) -> Option<MemRead> {
+    let states = final_states(cluster).await;
+    for problem in oracle::agreement(&states) {
+        cluster.problem(problem);
+    }
+    for panic in cluster.world.panics() {
+        cluster.problem(format!("panic: {panic}"));
+    }
+    states.into_iter().next().map(|(_, state)| state)
 }
 
 /// Runs the final checks: equal states, their invariants, and agreement between the history and the journal.

@@ -109,7 +109,7 @@ impl Setup {
 
     /// Gives three replicas to the workloads that change the leader. Schedules also need no drift, and a large state.
     fn suited_to(mut self, workload: Workload) -> Setup {
-        if workload == Workload::Notify {
+        if matches!(workload, Workload::Notify | Workload::Spare) {
             self.replicas = self.replicas.max(3);
         }
         if workload == Workload::Schedule {

@@ -1,12 +1,13 @@
 //! The table of mutants, each with its workload, nemesis and expected checks.
 //!
 //! `M1` to `M24` come from the design, `P` are additional ones, `R` run on real processes, `B` are runs without faults,
-//! `E` belong to the egress proxy, `S` to signed bundles, `D` to deployments, and `T` to teams. A test compares this
-//! table with the product's `palyra_fault::planted` calls. A simulated mutant's workload and nemesis only describe what
-//! it needs.
+//! `E` belong to the egress proxy, `S` to signed bundles, `D` to deployments, `T` to teams, and `A` to the log archive
+//! and spares. A test compares this table with the product's `palyra_fault::planted` calls. A simulated mutant's
+//! workload and nemesis only describe what it needs.
 
 mod bundles;
 mod deployments;
+mod disasters;
 mod egress;
 mod slow_faults;
 mod teams;
@@ -147,7 +148,8 @@ const fn real(
 /// Returns all mutants.
 pub fn mutants() -> impl Iterator<Item = Mutant> {
     let all = DESIGNED.iter().chain(OWN).chain(deployments::DEPLOYMENTS);
-    all.chain(REAL)
+    all.chain(disasters::DISASTERS)
+        .chain(REAL)
         .chain(
             [
                 slow_faults::SLOW_FAULTS,
