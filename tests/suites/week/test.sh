@@ -8,7 +8,7 @@ cd "$(dirname "$0")/../../.."
 # `signers` comes last, because two machines then no longer trust the key with which the other parts sign.
 parts=${*:-disks services patches root_jobs root_off root_bundles applications deployments upgrade conversion
     migration damage half_alive failed_rotation single_rollback check_with_secret other_systems full_disk
-    released_service package released_agent logins tools scrapes access contractor cuts restored signers}
+    released_service package released_agent logins tools scrapes access contractor cuts restored site_lost signers}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-week.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR
@@ -23,12 +23,13 @@ source=$PWD
 . tests/suites/week/installations.sh
 . tests/suites/week/ports.sh
 . tests/suites/week/teams.sh
+. tests/suites/week/archive.sh
 
 lab() { "$source/cluster/lab" "$@"; }
 on() { lab shell "$1" bash -euc "$2"; } # on MACHINE SCRIPT
 stop_all() {
     local name
-    for name in filler receiver shell request forward prometheus delay tinyproxy; do stop $name; done
+    for name in filler receiver shell request forward prometheus delay tinyproxy s3; do stop $name; done
     [ $EUID != 0 ] || lab down
     ! mountpoint -q "$run/machines/small" || umount -l "$run/machines/small"
 }
