@@ -117,7 +117,13 @@ fn standby_without_an_archive_takes_over_held_and_with_its_blobs() {
     });
     lab.ok("vault rekey begin");
     lab.retry("vault rekey advance");
-    lab.lose(&[1, 2]);
+    lab.kill(1);
+    let promotion = format!(
+        "cluster set r2 --kind voter --timeout 3s --endpoint {}",
+        lab.node_addr(2)
+    );
+    lab.repeat(promotion, |refusal| refusal.has("palyra cluster recover"));
+    lab.kill(2);
     lab.run("cluster recover r2")
         .exits(0, "last revocations may be lost");
     let recovered = lab.json("cluster recover r2 --data-dir new --yes");

@@ -219,7 +219,7 @@ impl Drill<'_> {
         let response = loop {
             match self.client.record_drill(request.clone()).await {
                 Err(error)
-                    if matches!(error.class, Class::Unavailable | Class::Unknown)
+                    if matches!(error.class, Class::Unavailable | Class::Unknown | Class::Stale)
                         && Instant::now() < self.ends_at + RETURN_LIMIT =>
                 {
                     sleep(WRITE_INTERVAL).await;

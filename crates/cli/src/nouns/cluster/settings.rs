@@ -93,7 +93,9 @@ pub(super) async fn set(global: &Global, client: &Client, args: &Set) -> Result 
     let write = match client.set_replica(request).await {
         Ok(answer) => answer.write,
         Err(mut error) => {
-            if error.class == Class::Unavailable && present(&before) < majority(before.voters) {
+            if matches!(error.class, Class::Unavailable | Class::Stale)
+                && present(&before) < majority(before.voters)
+            {
                 error.next =
                     "bring a majority of the voters back; to take over on a standby without them: palyra \
                               cluster recover --help"
