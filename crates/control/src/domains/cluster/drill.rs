@@ -76,7 +76,9 @@ impl Control {
     /// A drill that was already in the log at the start is ignored. So if another voter fails during a drill, a restart
     /// brings this replica back at once.
     pub(crate) async fn follow_drills(self) {
-        let mut seen = self.replica().status().last_log;
+        // Raft may not have published its last index yet. A drill that has cut this replica off is in its state.
+        let at_start = self.replica().status();
+        let mut seen = at_start.last_log.max(at_start.applied);
         while self.pause(POLL).await {
             let Some(drill) = self
                 .replica()
