@@ -9,7 +9,7 @@ const PROVIDER: &str = "provider set trial --url test --model echo";
 const BUDGET: &str = "budget set all --tokens 50M --per month";
 
 /// One command for each setting, in an order in which each is valid.
-const SETTINGS: [&str; 19] = [
+const SETTINGS: [&str; 20] = [
     SECRET,
     "secret set api --version 1 -f two",
     PROVIDER,
@@ -27,6 +27,7 @@ const SETTINGS: [&str; 19] = [
     "egress policy set -f egress.toml --yes",
     "egress allow https://other.test --yes",
     "worker policy set -f worker.toml --yes",
+    "cluster set r1 --az a",
     "config set time_zone UTC",
     "operator set ann --team north",
 ];

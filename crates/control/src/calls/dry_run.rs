@@ -80,5 +80,6 @@ async fn call(control: Control, caller: &Caller, change: Change) -> Result<(), E
         MemoryModel set_memory_model,
         Schedule create_schedule,
         Operator set_operator,
+        Replica set_replica,
     }
 }

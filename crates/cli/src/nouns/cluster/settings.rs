@@ -10,6 +10,7 @@ use palyra_types::Feature;
 use serde::Serialize;
 
 use super::quorum::{majority, present};
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::features;
 use crate::shared::global::Global;
@@ -40,6 +41,8 @@ pub(crate) struct Set {
     /// Take the replica's vote even if the cluster then cannot tolerate another failure
     #[arg(long, requires = "kind")]
     force: bool,
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 impl Options {
@@ -90,6 +93,9 @@ pub(super) async fn set(global: &Global, client: &Client, args: &Set) -> Result 
         settings: Some(settings.clone()),
         force: args.force,
     };
+    if args.dry_run.is_on {
+        return dry_run::show(global, client, Change::Replica(request)).await;
+    }
     let write = match client.set_replica(request).await {
         Ok(answer) => answer.write,
         Err(mut error) => {
