@@ -24,6 +24,8 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 const RETURN_LIMIT: Duration = Duration::from_secs(60);
 /// The replicas' deadlines may differ this much from this command's.
 const MARGIN: Duration = Duration::from_millis(500);
+/// A write that has waited this long when the cut ends was not just waiting for an election.
+const STALL: Duration = Duration::from_secs(5);
 
 /// The options of `palyra cluster drill`.
 #[derive(Debug, clap::Args)]
@@ -64,12 +66,16 @@ struct Writes {
     lost_writes: u32,
     /// The longest time that one write took, with its retries.
     write_pause_ms: u64,
+    /// Whether a write succeeded only after the replicas had returned.
+    writes_stalled: bool,
 }
 
 #[derive(Default, Serialize)]
 struct Fleet {
     /// Whether the status showed all the replicas as unreachable.
     was_cut: bool,
+    /// Whether one of them was back before the deadline.
+    ended_early: bool,
     /// The sessions at those replicas before the drill.
     nodes_moved: u64,
     /// The time from the cut until the other replicas had as many sessions as all had before.
@@ -230,6 +236,7 @@ impl Drill<'_> {
         writes.writes += 1;
         writes.lost_writes = response.lost_writes;
         writes.write_pause_ms = writes.write_pause_ms.max(millis(began.elapsed()));
+        writes.writes_stalled |= began + STALL < self.ends_at && Instant::now() + MARGIN >= self.ends_at;
         if began > self.cut_at + MARGIN && Instant::now() + MARGIN < self.ends_at {
             writes.writes_during_cut += 1;
         }
@@ -253,6 +260,10 @@ impl Drill<'_> {
                     fleet.nodes_back_ms.get_or_insert(millis(self.cut_at.elapsed()));
                 }
             }
+            let is_one_back = targets.iter().any(|replica| takes_part(replica));
+            fleet.ended_early |= fleet.was_cut
+                && is_one_back
+                && (self.cut_at + MARGIN..self.ends_at - 2 * MARGIN).contains(&Instant::now());
             if Instant::now() >= self.ends_at {
                 needed_index = needed_index.or(others.iter().map(|replica| replica.applied_index).max());
                 if targets
@@ -304,6 +315,14 @@ impl Report {
             (
                 !fleet.was_cut,
                 "the cut was not seen: this client may reach only the replicas that were cut off",
+            ),
+            (
+                fleet.ended_early,
+                "a replica was back before the deadline, so the cut was shorter",
+            ),
+            (
+                writes.writes_stalled,
+                "writes stopped until the replicas were back: palyra doctor",
             ),
             (
                 writes.lost_writes > 0,
