@@ -206,7 +206,16 @@ fn replicas(facts: &Facts, found: &mut Findings) -> Option<String> {
             );
         }
     }
-    Some(format!("all are ready, at index {head}"))
+    Some(format!("{} are ready, at index {head}", serving_replicas(facts)))
+}
+
+/// Standbys and spares are never ready.
+fn serving_replicas(facts: &Facts) -> &'static str {
+    if facts.status.replicas.iter().any(ReplicaStatus::is_reserve) {
+        "all voters"
+    } else {
+        "all"
+    }
 }
 
 fn add_unreachable(facts: &Facts, replica: &ReplicaStatus, found: &mut Findings) {

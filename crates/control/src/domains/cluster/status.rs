@@ -287,7 +287,10 @@ impl Control {
         let call = Call::HandOver(HandOver { to });
         match self.call_peer(leader, call, self.timings().call_timeout).await {
             Ok(Answer::HandedOver(answer)) if answer.problem.is_empty() => Ok(()),
-            Ok(Answer::HandedOver(answer)) => Err(no_hand_over(answer.problem)),
+            Ok(Answer::HandedOver(answer)) => {
+                // The leader's text already names the field.
+                Err(no_hand_over(answer.problem.trim_start_matches("to: ").to_owned()))
+            }
             Ok(_) | Err(_) => Err(Error::Unavailable {
                 leader_hint: Some(leader),
             }),

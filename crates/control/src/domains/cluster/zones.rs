@@ -87,7 +87,7 @@ pub(super) fn passive_warning(replica: &wire::ReplicaStatus) -> Option<String> {
     let wire::ReplicaStatus { name, kind, .. } = replica;
     (kind != ReplicaKind::Voter.as_str() && !takes_part(replica)).then(|| {
         format!(
-            "{PASSIVE_DOWN}: the {kind} {name} is down or behind, and could not take over; start it, or: palyra \
+            "{PASSIVE_DOWN}: the {kind} {name} is down or behind, so it cannot take over; start it, or: palyra \
              cluster replace {name}"
         )
     })
