@@ -78,7 +78,12 @@ pub struct LaterRows {
     rows: BTreeMap<Position, Row>,
     /// The ids of the clusters that were restored from this one.
     successors: BTreeSet<String>,
+    /// The texts of the files named [`INCOMPLETE_FILE`].
+    losses: Vec<String>,
 }
+
+/// The name of the file in which a restore says why its export lacks the last rows.
+pub const INCOMPLETE_FILE: &str = "incomplete.txt";
 
 /// The routine actions that delete what a backup may have.
 const DELETIONS: [&str; 2] = ["memory.forgotten", "blob.removed"];
@@ -103,11 +108,15 @@ impl LaterRows {
             verifier: Verifier::default(),
             rows: BTreeMap::new(),
             successors: BTreeSet::new(),
+            losses: Vec::new(),
         }
     }
 
     /// Reads the text of one file.
     pub fn add_file(&mut self, name: &str, text: &str) {
+        if name.ends_with(INCOMPLETE_FILE) {
+            return self.losses.push(text.trim().to_owned());
+        }
         self.verifier.add_file_with(name, text, &mut |cluster, row| {
             let matters = Class::of(&row.action) == Class::Audit || DELETIONS.contains(&row.action.as_str());
             if row.index <= self.last_index || !matters {
@@ -125,6 +134,7 @@ impl LaterRows {
     #[must_use]
     pub fn finish(&self, restored_as: &str) -> LaterChanges {
         let mut changes = self.verify();
+        changes.problems.extend_from_slice(&self.losses);
         for other in self.successors.iter().filter(|id| *id != restored_as) {
             changes.problems.push(format!(
                 "the lost cluster was also restored as {other}, whose revocations are not listed"

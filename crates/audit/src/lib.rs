@@ -10,6 +10,6 @@ mod line;
 mod verify;
 
 pub use batch::{Rendered, export_after, next_batch, render};
-pub use later::{Ending, LaterChanges, LaterRows, Review, Target};
+pub use later::{Ending, INCOMPLETE_FILE, LaterChanges, LaterRows, Review, Target};
 pub use line::Position;
 pub use verify::{Finding, Kind, Report, Selection, Verifier};

@@ -1,6 +1,6 @@
 //! Zones, standbys, spares and drills.
 
-use palyra_tests::lab::Lab;
+use palyra_tests::lab::{Lab, wait_for};
 use serde_json::Value;
 
 use super::archive::archive;
@@ -74,6 +74,8 @@ fn spare_of_the_same_zone_replaces_a_dead_voter_which_returns_as_a_spare() {
 fn standby_takes_over_with_the_archived_revocation_and_nodes_follow() {
     let mut lab = Lab::new(2);
     archive(&lab);
+    write(&lab, "eve");
+    lab.ok("operator remove eve --yes; mkdir mirror; cp store/palyra-* mirror");
     lab.ok("cluster set r1 --az main; palyra cluster set r2 --az main");
     lab.add_node("honest");
     lab.add_node("stolen");
@@ -98,6 +100,9 @@ fn standby_takes_over_with_the_archived_revocation_and_nodes_follow() {
     lab.run("cluster recover copy --data-dir held --yes")
         .exits(12, "could not be read");
     lab.sh("mv away store").ok();
+    lab.sh("cp -r r3 second-copy").ok();
+    lab.run("cluster recover second-copy --data-dir stale --log mirror --yes")
+        .exits(12, "before the restored state");
     assert!(lab.json("cluster recover r3 --data-dir new --yes")["held"].is_null());
     lab.sh("rm -r r3; mv new r3").ok();
     lab.start_replica(3);
@@ -164,4 +169,30 @@ fn drill_cuts_off_the_leaders_zone_and_ends_by_itself() {
     lab.start_replica(3);
     lab.retry("node ls");
     write(&lab, "after-the-restart");
+}
+
+#[test]
+fn drill_reports_writes_that_stop_and_a_cut_that_ends_early() {
+    let mut lab = three_zones("");
+    for (restarts, problem) in [
+        (true, "back before the deadline"),
+        (false, "writes stopped until"),
+    ] {
+        let name = format!("drill-{restarts}");
+        lab.spawn(&name, "palyra cluster drill --replica r3 --for 30s");
+        lab.until("cluster status", |status| {
+            replica(status, 3)["reachable"] == false
+        });
+        // The drill's own writes show that it has had time to see the cut.
+        let index = |status: &Value| replica(status, 1)["applied_index"].as_u64().unwrap_or(0);
+        let at_cut = index(&lab.json("cluster status"));
+        lab.until("cluster status", |status| index(status) > at_cut + 20);
+        lab.kill(if restarts { 3 } else { 2 });
+        if restarts {
+            lab.start_replica(3);
+        }
+        wait_for("the report", || lab.exit_code(&name).is_some());
+        assert_eq!(lab.exit_code(&name), Some(14));
+        assert!(lab.output_of(&name).contains(problem), "{}", lab.output_of(&name));
+    }
 }

@@ -211,7 +211,10 @@ impl Listing {
         };
         let loss = format!("entries {next} to {} are lost, because {cause}", self.end());
         match self.backups.last().filter(|newest| **newest > index) {
-            Some(newest) => format!("{loss}; {} is newer", backup_name(&self.cluster_id, *newest)),
+            Some(newest) => format!(
+                "{loss}; {} is newer, so restore that instead",
+                backup_name(&self.cluster_id, *newest)
+            ),
             None => loss,
         }
     }

@@ -102,7 +102,14 @@ pub(super) fn open(path: &Path, kek: Option<&Path>) -> Result<Reader<'static>> {
         }
         Ok(reader)
     };
-    opened().map_err(|error| refused(path, &error))
+    let reader = opened().map_err(|error| refused(path, &error))?;
+    if !reader.manifest().kind.is_state() {
+        return Err(Failure::usage(
+            format!("{} is a segment of the log or a copy of a blob", path.display()),
+            "name a file that ends in .backup, or check all: palyra backup restore DIR --log DIR --kek FILE --dry-run",
+        ));
+    }
+    Ok(reader)
 }
 
 pub(super) async fn save(global: &Global, path: &Path) -> Result {

@@ -15,6 +15,7 @@ use super::sources::SourceOptions;
 use crate::shared::failure::{Failure, PARTIAL, Result};
 use crate::shared::global::Global;
 use crate::shared::output::clock::parse_moment;
+use crate::shared::output::note;
 use crate::shared::output::table::facts;
 use crate::shared::preflight::{refuse_context, refuse_existing};
 use crate::shared::values::parse_host;
@@ -95,6 +96,11 @@ pub(super) fn run(global: &Global, restore: &Restore) -> Result {
     if let Some(time) = &restore.until {
         let time =
             parse_moment(time).map_err(|cause| Failure::usage(cause, "correct the value of --until"))?;
+        if time.0 > palyra_client::wall_ms() {
+            note(
+                "warning: --until is in the future, so it may leave nothing out; check its date and time zone",
+            );
+        }
         sources.until_ms = Some(time.0);
     }
     let piped_key = restore

@@ -122,6 +122,7 @@ fn restore_in(
         let source = Source::at(location, &sources.s3)?;
         found.take_from_store(&database.view()?, &source, ring, dir, !is_dry_run)?;
     }
+    let ignored_archive = replay::log_schedule(&database)?.filter(|_| replay.is_none());
     let restored = palyra_state::backup::Backup {
         index: manifest.index,
         taken_at: manifest.taken_at_ms,
@@ -134,6 +135,12 @@ fn restore_in(
         report.last_at_ms = manifest.taken_at_ms;
     }
     report.replay = replay;
+    if let Some(schedule) = ignored_archive {
+        report.notes.push(format!(
+            "this cluster archived its log: to keep the later changes, restore with --log {}",
+            schedule.target
+        ));
+    }
     found.add_to(report);
     Ok(founded)
 }

@@ -36,7 +36,7 @@ pub(crate) fn refuse_fenced(dir: &Path) -> Result<(), Failure> {
     let successor = String::from_utf8_lossy(&files::read(&path)?).trim().to_owned();
     let message = format!(
         "{} is fenced: its cluster was recovered as {successor}; join that cluster with an empty directory; only if \
-         the recovery was interrupted, delete its new directory and {}, and repeat it",
+         it has never been started, delete its directory and {}, and repeat the recovery",
         dir.display(),
         path.display()
     );
@@ -311,12 +311,19 @@ fn found(
         None => scheduled_source(&database, ring)?,
     };
     // The archive has only committed entries, so it comes before the directory's own log.
-    let replay = match &source {
+    let mut replay = match &source {
         Some(source) if sources.log.is_some() => Some(replay::replay(&database, source, ring, None)?),
         Some(source) if survey.archive.is_some() => Some(replay_if_readable(&database, source, ring)?),
         _ => None,
     };
     offline::replay(&database.0).map_err(|error| open_failure(&error))?;
+    if let (Some(replay), Some(source)) = (&mut replay, &source)
+        && survey.may_lose_writes
+        && replay.problem.is_none()
+        && is_stale(&database, source, replay.store_index)?
+    {
+        replay.problem = Some(replay::outdated(replay.store_index));
+    }
     target.hold |= survey.may_lose_writes
         && replay
             .as_ref()
@@ -327,7 +334,9 @@ fn found(
         .map(|one| one.config.replica.data_dir.clone())
         .collect();
     blobs.take_from_survivors(&database.view()?, &survivors, dir)?;
-    if let Some(source) = &source {
+    // A silent store would hold up the takeover a second time.
+    let is_unreadable = replay.as_ref().is_some_and(|replay| replay.store_index == 0);
+    if let Some(source) = source.as_ref().filter(|_| !is_unreadable) {
         blobs.take_from_store(&database.view()?, source, ring, dir, true)?;
     }
     let from = &all[0].shown;
@@ -336,6 +345,24 @@ fn found(
     founded.report.replay = replay;
     blobs.add_to(&mut founded.report);
     Ok(founded)
+}
+
+/// Whether a store that ends at the index `end` may be a mirror, or had stopped working. Only the schedule's own store
+/// is normally a little behind a replica.
+fn is_stale(database: &Database, source: &Source, end: u64) -> Result<bool, Failure> {
+    const NORMAL_LAG_MS: u64 = 30_000;
+    let view = database.view()?;
+    if end >= view.index() {
+        return Ok(false);
+    }
+    let schedule = replay::log_schedule(database)?.unwrap_or_default();
+    if Path::new(&schedule.target) != Path::new(&source.location) {
+        return Ok(true);
+    }
+    let cluster_id = backup::cluster_id(&view).unwrap_or_default().to_string();
+    let listing = source.wait(source.store.listing(&cluster_id, end)).ok();
+    let last = listing.and_then(|listing| source.last_manifest(&listing));
+    Ok(last.is_none_or(|last| last.taken_at_ms + NORMAL_LAG_MS < palyra_state::meta(&view).clock))
 }
 
 /// The store of the cluster's own schedule, with the credentials in the state, if it has an archive or blobs.

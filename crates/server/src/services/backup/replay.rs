@@ -7,18 +7,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use palyra_backup::archive::{
-    Listing, Replayed, SEGMENT_FILE_MAX, Segment, Span, Step, backup_name, name_start, parse_backup_name,
-};
+use palyra_backup::archive::{Listing, Replayed, SEGMENT_FILE_MAX, Segment, Span, Step, backup_name};
 use palyra_backup::offline::Replay;
 use palyra_control::convert::millis;
 use palyra_pki::{Keyring, layout};
 use palyra_replica::archive::{self, Outcome};
 use palyra_state::backup::{self, Schedule};
+use palyra_state::{Read, ca};
 use tokio::task::JoinHandle;
 
 use super::copy::{Database, Scratch};
-use super::source::Source;
+use super::source::{Source, time_text};
 use crate::base::exit::{Code, Failure, engine_failure, open_failure};
 use crate::data_dir::files;
 
@@ -86,7 +85,7 @@ pub(super) fn replay(
             Some("the store has no segment, so later changes are lost".to_owned())
         }
         _ if is_outdated => Some(outdated(listing.end())),
-        _ => find_successor(source, &listing.cluster_id, replayed.index).map_err(ReplayError::Store)?,
+        _ => find_other_history(&database.view()?, source, ring, &listing).map_err(ReplayError::Store)?,
     };
     Ok(Replay {
         source: source.location.clone(),
@@ -105,12 +104,44 @@ pub(super) fn outdated(end: u64) -> String {
     format!("the store ends at index {end}, before the restored state, so later changes may be elsewhere")
 }
 
-/// Looks for a cluster that was restored from this one. Its id sorts later, and its indexes are higher.
-fn find_successor(source: &Source, cluster_id: &str, index: u64) -> Result<Option<String>, Failure> {
-    let names = source.wait(source.store.list("palyra-", &name_start(cluster_id, u64::MAX)))?;
-    let is_later = |name: &&String| parse_backup_name(name).is_some_and(|(_, other)| other > index);
-    let newest = names.iter().filter(is_later).max();
-    Ok(newest.map(|name| format!("a later cluster, perhaps restored from this one, has stored {name}")))
+/// Looks for a cluster that may have confirmed endings which this one lacks: one that was restored from it, or a
+/// relative that still ran after this one was restored, as the original does beside a test.
+fn find_other_history(
+    state: &dyn Read,
+    source: &Source,
+    ring: &Keyring,
+    own: &Listing,
+) -> Result<Option<String>, Failure> {
+    let restored_at = backup::restoration(state).map_or(0, |restoration| restoration.at);
+    let roots = Vec::from_iter(
+        ca::roots(state)
+            .iter()
+            .map(|root| layout::certificates_to_pem(&[root.der.as_ref()])),
+    );
+    for other in source.clusters()? {
+        let id = &other.cluster_id;
+        if *id == own.cluster_id {
+            continue;
+        }
+        let Some(last) = source.last_manifest(&other) else {
+            return Ok(Some(format!(
+                "the store has unreadable files of the cluster {id}, which may have later changes"
+            )));
+        };
+        let until = time_text(last.taken_at_ms);
+        if *id > own.cluster_id && other.end() > own.end() {
+            return Ok(Some(format!(
+                "a later cluster, perhaps restored from this one, used the store until {until}: {id}"
+            )));
+        }
+        let is_related = roots.contains(&last.root) || ring.get(&last.kek_id).is_some();
+        if is_related && last.taken_at_ms > restored_at {
+            return Ok(Some(format!(
+                "the cluster {id} ran beside this one until {until}, and may have other changes"
+            )));
+        }
+    }
+    Ok(None)
 }
 
 /// Lists the files that can continue the database's state. Fails if the store has no file of this cluster at all.
@@ -198,6 +229,14 @@ pub(super) fn export_rest(
         files::replace(
             &export.join(batch.name.replace('/', "-")),
             batch.body.as_bytes(),
+            0o600,
+        )?;
+    }
+    if let Some(problem) = &rest.problem {
+        let text = format!("this export may lack revocations: {problem}\n");
+        files::replace(
+            &export.join(palyra_audit::INCOMPLETE_FILE),
+            text.as_bytes(),
             0o600,
         )?;
     }

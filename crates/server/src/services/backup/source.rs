@@ -1,12 +1,12 @@
 //! A [`Source`] is a [`Store`] that a restore reads, from a thread that may block.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use palyra_backup::Reader;
-use palyra_backup::archive::{backup_name, parse_backup_name};
+use palyra_backup::archive::{Listing, backup_name, parse_backup_name};
 use palyra_backup::offline::S3Access;
+use palyra_backup::{Manifest, Reader};
 use palyra_state::backup::Schedule;
 use tokio::runtime::Handle;
 
@@ -33,6 +33,13 @@ pub(super) struct Source {
 fn unreadable(error: anyhow::Error) -> Failure {
     let next = "check the location and the access to it, and run the command again";
     Failure::new(Code::Precondition, format!("{}; {next}", message(error)))
+}
+
+/// A time in UTC, to the second.
+pub(super) fn time_text(at_ms: u64) -> String {
+    jiff::Timestamp::from_second((at_ms / 1_000).cast_signed())
+        .unwrap_or_default()
+        .to_string()
 }
 
 impl Source {
@@ -96,46 +103,78 @@ impl Source {
         Path::new(&self.location).join(name)
     }
 
+    /// Lists the files of each cluster that has a backup in the store.
+    pub(super) fn clusters(&self) -> Result<Vec<Listing>, Failure> {
+        let names = self.wait(self.store.list("palyra-", ""))?;
+        let ids: BTreeSet<&str> = names
+            .iter()
+            .filter_map(|name| Some(parse_backup_name(name)?.0))
+            .collect();
+        Ok(ids.into_iter().map(|id| Listing::new(id, &names)).collect())
+    }
+
     /// Returns the name of the newest backup, or of the newest one that was taken by `until_ms`.
     pub(super) fn newest_backup(&self, until_ms: Option<u64>) -> Result<String, Failure> {
-        let mut names = self.wait(self.store.list("palyra-", ""))?;
-        names.retain(|name| parse_backup_name(name).is_some());
-        names.sort();
-        let newest: BTreeMap<&str, u64> = names.iter().filter_map(|name| parse_backup_name(name)).collect();
-        if newest.len() > 1 {
-            let mut newest = Vec::from_iter(newest);
-            newest.sort_by_key(|(_, index)| *index);
-            let files: Vec<String> = newest.iter().map(|(id, index)| backup_name(id, *index)).collect();
-            let message = format!(
-                "{} has backups of several clusters, and a restored cluster has higher numbers than the one before \
-                 it; name one file: {}",
-                self.location,
-                files.join(", ")
-            );
-            return Err(Failure::new(Code::Precondition, message));
-        }
-        for name in names.iter().rev() {
-            match until_ms {
-                Some(until_ms) if self.taken_at(name)? > until_ms => {}
-                _ => return Ok(name.clone()),
+        let problem = match self.clusters()?.as_slice() {
+            [] => {
+                "has no scheduled backup; give the --to of the schedule, or a file whose name ends in .backup"
+                    .to_owned()
             }
-        }
-        let message = if names.is_empty() {
-            "has no scheduled backup; give the --to of the schedule, or a file whose name ends in .backup"
-        } else {
-            "has no backup from before --until; give a later time"
+            [only] => match self.backup_of(only, until_ms)? {
+                Some(name) => return Ok(name),
+                None => "has no backup from before --until; give a later time".to_owned(),
+            },
+            several => {
+                let choices = Vec::from_iter(several.iter().map(|cluster| self.describe(cluster, until_ms)));
+                format!(
+                    "has backups of several clusters; name one file: {}",
+                    choices.join(", ")
+                )
+            }
         };
         Err(Failure::new(
             Code::Precondition,
-            format!("{} {message}", self.location),
+            format!("{} {problem}", self.location),
         ))
     }
 
-    fn taken_at(&self, name: &str) -> Result<u64, Failure> {
+    fn backup_of(&self, cluster: &Listing, until_ms: Option<u64>) -> Result<Option<String>, Failure> {
+        for index in cluster.backups.iter().rev() {
+            let name = backup_name(&cluster.cluster_id, *index);
+            match until_ms {
+                Some(until_ms) if self.manifest(&name)?.taken_at_ms > until_ms => {}
+                _ => return Ok(Some(name)),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Names the backup to restore of one among several clusters, and says when that cluster last used the store.
+    fn describe(&self, cluster: &Listing, until_ms: Option<u64>) -> String {
+        match (self.backup_of(cluster, until_ms), self.last_manifest(cluster)) {
+            (Ok(Some(name)), Some(last)) => {
+                format!("{name} (its cluster wrote until {})", time_text(last.taken_at_ms))
+            }
+            (Ok(Some(name)), None) => name,
+            _ => format!("none of the cluster {}", cluster.cluster_id),
+        }
+    }
+
+    /// The manifest of a cluster's last file, unless that cannot be read.
+    pub(super) fn last_manifest(&self, cluster: &Listing) -> Option<Manifest> {
+        let end = cluster.end();
+        let name = match cluster.segments.iter().find(|span| span.last == end) {
+            Some(span) => span.name(&cluster.cluster_id),
+            None => backup_name(&cluster.cluster_id, end),
+        };
+        self.manifest(&name).ok()
+    }
+
+    fn manifest(&self, name: &str) -> Result<Manifest, Failure> {
         let start = self.wait(self.store.read(name, HEADER_BYTES))?;
         let reader =
             Reader::new(start.as_slice()).map_err(|error| copy::refused(&self.location_of(name), &error))?;
-        Ok(reader.manifest().taken_at_ms)
+        Ok(reader.manifest().clone())
     }
 
     /// Opens a file. One in a bucket is first downloaded to the directory `scratch`, where it has no name.
