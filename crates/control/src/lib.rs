@@ -39,7 +39,7 @@ pub use base::error::{Class, Error, Refusal};
 pub use base::limits::{Limits, Timings};
 pub use base::pace::{Pace, SessionRefusal};
 pub use base::{convert, files, limits};
-pub use components::archive::{ArchiveStore, BlobCopies, OpenArchive};
+pub use components::archive::{ArchiveStore, BlobCopies, KnownBackup, OpenArchive, Versions};
 pub use components::backups::{BackupWriter, PROBE_LIMIT};
 pub use components::blob_store::{BlobReport, BlobStore, TransferRequest};
 pub use components::connections::{ConnectionGuard, Unwelcome};

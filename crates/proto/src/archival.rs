@@ -14,8 +14,12 @@ impl Archival {
                 "use S3 or a shared mount: palyra backup schedule --help",
             )),
             Archival::KeyNotExported => Some((
-                "it is archived under a key that has not been exported",
+                "it is archived under another key than the one that was exported last",
                 "palyra vault kek export --out FILE",
+            )),
+            Archival::Held => Some((
+                "a held cluster archives nothing",
+                "make all other revocations, and only then: palyra cluster open",
             )),
         }
     }

@@ -20,6 +20,12 @@ use crate::store::meta::{self, Applied, OpenError};
 use crate::store::view::{Generation, Overlay};
 
 impl Replica {
+    /// The number of applied entries that the log keeps, unless they exceed its size limit.
+    #[must_use]
+    pub fn kept_entries(&self) -> u64 {
+        self.core.config.compaction.keep
+    }
+
     /// Returns the applied entries from `first` to `last` in their stored form, and stops early after about `bytes`.
     /// Returns `None` if the log no longer has `first`. Blocks on disk I/O.
     ///

@@ -115,7 +115,10 @@ fn schedule(status: &BackupStatus) -> Section {
         ),
     };
     let blobs = if it.blobs && !status.held {
-        format!("{} of {} copied", archive.blobs_copied, archive.blobs)
+        format!(
+            "{} of {} copied and read back",
+            archive.blobs_copied, archive.blobs
+        )
     } else {
         "not copied".to_owned()
     };

@@ -2,6 +2,7 @@
 //!
 //! Progress is never written to the log, because each such entry would have to be archived in turn.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
@@ -12,16 +13,33 @@ use tokio::sync::watch;
 
 use crate::base::sync::Mutex;
 
+/// The version of each file, by name. A version is a text that changes whenever the file is written.
+pub type Versions = BTreeMap<String, String>;
+
+/// A version of a backup that this replica has written or verified.
+#[derive(Clone, Debug)]
+pub struct KnownBackup {
+    /// The file's name.
+    pub name: String,
+    /// See [`Versions`].
+    pub version: String,
+    /// The id of the key that a restore needs. `None` if the file is unusable.
+    pub kek_id: Option<String>,
+}
+
 /// A directory or a bucket, as this replica reaches it. Each error is a message for the operator.
 pub trait ArchiveStore: Send + Sync {
-    /// Returns the names that start with `prefix` and sort after `after`.
-    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxFuture<'a, Result<Vec<String>, String>>;
+    /// Returns the files whose names start with `prefix` and sort after `after`.
+    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxFuture<'a, Result<Versions, String>>;
 
-    /// Stores a file durably. The file appears whole or not at all.
-    fn write<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<(), String>>;
+    /// Stores a file durably, and returns its version. The file appears whole or not at all.
+    fn write<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<String, String>>;
 
     /// Returns the bytes of a segment.
     fn read<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<u8>, String>>;
+
+    /// Reads a backup, and returns the id of its key. Returns `None` if it does not match its signature.
+    fn verify_backup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<String>, String>>;
 
     /// Whether this replica finds the file. False if it cannot look.
     fn has<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool>;
@@ -48,6 +66,8 @@ pub(crate) struct Progress {
     /// Why the directory did not count as shared at the last check.
     pub(crate) not_shared: Option<String>,
     pub(crate) is_on_own_disk: bool,
+    /// The id of the key of the store's newest backup.
+    pub(crate) backup_kek_id: String,
     /// When the archive last had every applied entry, or else when this leader began.
     pub(crate) caught_up_at: Option<Instant>,
     /// Why the last attempt failed.
@@ -59,7 +79,7 @@ pub(crate) struct Progress {
 /// The outcome of the leader's last pass over the blobs.
 #[derive(Clone, Debug, Default)]
 pub struct BlobCopies {
-    /// The number of the cluster's blobs that the store has.
+    /// The number of the cluster's blobs whose copies were read back, and have not changed since.
     pub copied: u64,
     /// Why some blobs were not copied.
     pub failure: Option<String>,
@@ -72,5 +92,7 @@ pub(crate) struct Archive {
     pub(crate) progress: watch::Sender<Progress>,
     /// The highest index that a caller has waited for.
     pub(crate) wanted: watch::Sender<u64>,
+    /// The backup that this replica has just stored, until the archiver has seen it.
+    pub(crate) new_backup: Mutex<Option<KnownBackup>>,
     pub(crate) blobs: Mutex<BlobCopies>,
 }

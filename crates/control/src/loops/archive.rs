@@ -2,8 +2,12 @@
 //!
 //! It writes every five seconds if there are new entries, and at once if a caller waits. It never holds back the log:
 //! if the entries that it needs were purged, it asks for a new backup. A new leader finds its place by listing the
-//! store, and the same [`survey`] later notices lost files.
+//! store, and the same [`survey`] later notices lost and damaged files.
+//!
+//! Invariant: an entry is confirmed only after a listing in which the newest backup has a version that this leader has
+//! written or verified, and every later segment one that it has read back.
 
+mod findings;
 mod survey;
 
 use std::collections::BTreeSet;
@@ -17,6 +21,7 @@ use palyra_platform::{self as platform, Instant};
 use palyra_replica::Replica;
 use palyra_state::backup::Schedule;
 
+use self::findings::Findings;
 use crate::components::archive::{Archive, ArchiveStore, OpenArchive, Progress};
 use crate::control::Control;
 use crate::domains::cluster::archive::log_schedule;
@@ -25,15 +30,13 @@ use crate::domains::cluster::archive::log_schedule;
 const POLL: Duration = Duration::from_millis(250);
 /// How long an entry may wait for others to share its segment.
 const DELAY: Duration = Duration::from_secs(5);
-/// This many entries are written without further delay. The log keeps ten times as many by default.
-const ENTRIES: u64 = 10_000;
+/// Entries are written without further delay once they are this share of those that the log keeps.
+const URGENT_PERCENT: u64 = 10;
 /// The delay after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time between two surveys of a directory, and of a bucket, whose requests may cost money.
 const SURVEY_DIRECTORY: Duration = Duration::from_secs(30);
 const SURVEY_BUCKET: Duration = Duration::from_secs(300);
-/// Up to this many segments after the newest backup, each confirmation lists them again. It is one page of S3.
-const QUICK_LISTING: usize = 990;
 /// How long a former store gets to accept the entry that changed the schedule.
 const LAST_WRITE: Duration = Duration::from_secs(3);
 
@@ -56,11 +59,8 @@ struct Position {
     backup: u64,
     /// The last index in a segment.
     written: u64,
-    /// The number of segments after the backup.
-    segments: usize,
     /// The name of the newest file.
     newest: String,
-    surveyed_at: Instant,
 }
 
 /// Archives the log under one schedule, while this replica leads.
@@ -72,6 +72,9 @@ struct Archiver {
     store: Option<Arc<dyn ArchiveStore>>,
     /// `None` until a survey has found it.
     position: Option<Position>,
+    findings: Findings,
+    /// When a survey last read a sample of the segments again.
+    sampled_at: Instant,
     /// The replicas that did not find the directory's newest file when they last answered.
     lacking: BTreeSet<u64>,
 }
@@ -97,6 +100,8 @@ impl Control {
                 cluster_id: self.present_id().to_string(),
                 store: None,
                 position: None,
+                findings: Findings::default(),
+                sampled_at: platform::now(),
                 lacking: BTreeSet::new(),
             };
             // A store that hangs must not keep the archiver from a new schedule.
@@ -147,9 +152,12 @@ impl Archiver {
                 // A new schedule's first backup is on its way, which is no failure.
                 Obstacle::NeedsBackup if progress.stored == 0 => {}
                 Obstacle::NeedsBackup => {
+                    tracing::warn!("the log archive waits for a new backup");
                     progress.stored = 0;
-                    progress.failure =
-                        Some("the store lacks files or entries, and waits for a new backup".to_owned());
+                    progress.failure = Some(
+                        "the store has lost or damaged files, or lacks entries, and waits for a new backup"
+                            .to_owned(),
+                    );
                 }
                 Obstacle::Failed(cause) => {
                     if progress.failure.is_none() {
@@ -172,36 +180,35 @@ impl Archiver {
     /// Does the work that is due. `wanted` is the highest index that a caller has waited for.
     async fn advance(&mut self, wanted: u64) -> Result<(), Obstacle> {
         let applied = *self.control.replica().applied().borrow();
-        let progress = self.archive.progress.borrow().clone();
+        let checked = self.archive.progress.borrow().checked;
         let interval = if self.schedule.bucket().is_some() {
             SURVEY_BUCKET
         } else {
             SURVEY_DIRECTORY
         };
-        let Some(position) = self
-            .position
-            .as_ref()
-            .filter(|position| position.surveyed_at.elapsed() < interval)
-        else {
-            self.survey().await?;
-            self.write().await?;
-            return self.confirm(true).await;
-        };
-        if wanted.min(applied) > progress.checked {
-            if position.segments < QUICK_LISTING {
-                self.survey_again().await?;
-            } else {
-                self.check_backup().await?;
-            }
-            self.write().await?;
-            return self.confirm(false).await;
+        let new_backup = self.archive.new_backup.lock().take();
+        let is_routine =
+            new_backup.is_some() || self.position.is_none() || self.sampled_at.elapsed() >= interval;
+        self.findings.backup = new_backup.or(self.findings.backup.take());
+        if !is_routine && wanted.min(applied) <= checked {
+            return self.write_if_due().await;
         }
-        let pending = applied.saturating_sub(position.written);
+        self.survey(is_routine).await?;
+        self.write().await?;
+        self.confirm(is_routine).await
+    }
+
+    /// Writes the new entries if they are many, or have waited long enough.
+    async fn write_if_due(&mut self) -> Result<(), Obstacle> {
+        let applied = *self.control.replica().applied().borrow();
+        let caught_up_at = self.archive.progress.borrow().caught_up_at;
+        let pending = applied.saturating_sub(self.position.as_ref().map_or(0, |position| position.written));
+        let is_urgent = pending * 100 >= self.control.replica().kept_entries() * URGENT_PERCENT;
         if pending == 0 {
             self.archive
                 .progress
                 .send_modify(|progress| progress.caught_up_at = Some(platform::now()));
-        } else if pending >= ENTRIES || progress.caught_up_at.is_none_or(|at| at.elapsed() >= DELAY) {
+        } else if is_urgent || caught_up_at.is_none_or(|at| at.elapsed() >= DELAY) {
             self.write().await?;
         }
         Ok(())
@@ -219,13 +226,18 @@ impl Archiver {
             let replica = self.control.replica().clone();
             let (span, file) = platform::blocking(move || sealing.seal(&replica, first)).await?;
             let name = span.name(&self.cluster_id);
-            // Deliberate bug for the fault harness: a segment that the store has refused counts as written.
-            let stored = store.write(&name, file).await;
-            if !palyra_fault::planted("segment-dropped") {
-                stored?;
+            match write_and_compare(&*store, &name, file).await {
+                Ok(Some(version)) => self.findings.record(&name, version, true),
+                Ok(None) => {
+                    // Writing the entries again and again would fill such a store.
+                    self.findings.give_up_backup();
+                    return Err(format!("the store does not return {name} as it was written").into());
+                }
+                // Deliberate bug for the fault harness: a segment that the store has refused counts as written.
+                Err(_) if palyra_fault::planted("segment-dropped") => {}
+                Err(cause) => return Err(cause.into()),
             }
             position.written = span.last;
-            position.segments += 1;
             position.newest = name;
         }
         self.archive.progress.send_modify(|progress| {
@@ -250,6 +262,16 @@ impl Archiver {
         });
         Ok(())
     }
+}
+
+/// Stores a file, and returns its version. Returns `None` if the store then has other bytes.
+async fn write_and_compare(
+    store: &dyn ArchiveStore,
+    name: &str,
+    file: Vec<u8>,
+) -> Result<Option<String>, String> {
+    let version = store.write(name, file.clone()).await?;
+    Ok((store.read(name).await? == file).then_some(version))
 }
 
 /// The keys and the state hash for the entries up to one index.

@@ -7,11 +7,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use palyra_control::{ArchiveStore, OpenArchive};
+use palyra_control::{ArchiveStore, OpenArchive, Versions};
 use palyra_storage::Disk;
 
 use crate::chance;
+use crate::papers::Papers;
 use crate::world::World;
+
+/// The version of every file, because none is ever damaged.
+const VERSION: &str = "1";
 
 /// The content of a file.
 #[derive(Clone)]
@@ -96,20 +100,21 @@ impl Store {
 }
 
 impl ArchiveStore for Store {
-    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxFuture<'a, Result<Vec<String>, String>> {
+    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxFuture<'a, Result<Versions, String>> {
         Box::pin(self.query(move |files| {
             let names = files
                 .keys()
                 .filter(|name| name.starts_with(prefix) && name.as_str() > after);
-            names.cloned().collect()
+            names.map(|name| (name.clone(), VERSION.to_owned())).collect()
         }))
     }
 
-    fn write<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<(), String>> {
+    fn write<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<String, String>> {
         Box::pin(async move {
             // The task belongs to no replica, so a dead leader's file can arrive after the next leader's listing.
             let request = tokio::spawn(self.clone().put(name.to_owned(), File::Segment(bytes)));
-            request.await.map_err(|error| error.to_string())?
+            request.await.map_err(|error| error.to_string())??;
+            Ok(VERSION.to_owned())
         })
     }
 
@@ -120,6 +125,10 @@ impl ArchiveStore for Store {
                 _ => Err(format!("the store has no segment {name}")),
             }
         })
+    }
+
+    fn verify_backup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<String>, String>> {
+        Box::pin(self.query(|files| files.contains_key(name).then(|| Papers::default().kek().id())))
     }
 
     fn has<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool> {

@@ -207,7 +207,10 @@ fn archive_facts(status: &wire::BackupStatus, now: u64) -> Vec<(&'static str, St
     if schedule.blobs {
         facts.push((
             "blobs",
-            format!("{} of {} copied", archive.blobs_copied, archive.blobs),
+            format!(
+                "{} of {} copied and read back",
+                archive.blobs_copied, archive.blobs
+            ),
         ));
     }
     if archive.on_leader_disk {

@@ -19,7 +19,7 @@ use palyra_state::{Read, blobs, ca, cluster, vault};
 use crate::base::caller::Caller;
 use crate::base::convert::millis;
 use crate::base::error::Error;
-use crate::components::archive::{Archive, ArchiveStore, BlobCopies, Progress};
+use crate::components::archive::{Archive, ArchiveStore, BlobCopies, KnownBackup, Progress};
 use crate::components::peer_messages::{Answer, AskFile, AskStatus, AwaitArchive, Call};
 use crate::control::{Control, bounded_wait};
 
@@ -89,6 +89,11 @@ impl Control {
         self.archive().progress.borrow().needs_backup
     }
 
+    /// Tells the archiver of a backup that this replica has stored, which saves it a download.
+    pub fn note_stored_backup(&self, backup: KnownBackup) {
+        *self.archive().new_backup.lock() = Some(backup);
+    }
+
     /// Records the outcome of a pass over the blobs, for the status.
     pub fn note_blob_copies(&self, copies: BlobCopies) {
         *self.archive().blobs.lock() = copies;
@@ -108,14 +113,20 @@ impl Control {
         request: wire::WaitArchivedRequest,
     ) -> Result<wire::WaitArchivedResponse, Error> {
         let (view, _) = self.read(None).await?;
-        if !(1..=view.index()).contains(&request.index) {
+        if request.index > view.index() {
             let next = "give `write.index` of a response";
             return Err(Error::invalid("index", "the log has no such entry", next));
         }
+        let index = if request.index == 0 {
+            view.index()
+        } else {
+            request.index
+        };
         drop(view);
         let wait = bounded_wait(request.wait_ms.into(), LONGEST_WAIT, LONGEST_WAIT);
         Ok(wire::WaitArchivedResponse {
-            archival: self.await_archive(request.index, wait).await.into(),
+            archival: self.await_archive(index, wait).await.into(),
+            index,
         })
     }
 
@@ -124,8 +135,12 @@ impl Control {
         let deadline = platform::now() + wait;
         // An entry just before this one may have turned the archive on.
         self.replica().wait_applied(index, wait).await;
-        if self.replica().look(log_schedule).is_none() {
+        let schedule = self.replica().look(|state| backup::backups(state).schedule);
+        if !schedule.is_some_and(|schedule| schedule.log) {
             return Archival::Unspecified;
+        }
+        if self.is_held() {
+            return Archival::Held;
         }
         // Deliberate bug for the fault harness: an ending is confirmed before it is archived.
         if palyra_fault::planted("archive-wait-skipped") {
@@ -167,17 +182,19 @@ impl Control {
         archive.wanted.send_modify(|wanted| *wanted = index.max(*wanted));
         let mut progress = archive.progress.subscribe();
         let checked = progress.wait_for(|progress| progress.checked >= index.max(1));
-        let is_shared = match platform::timeout(wait, checked).await {
-            Ok(Ok(progress)) => progress.not_shared.is_none(),
+        let progress = match platform::timeout(wait, checked).await {
+            Ok(Ok(progress)) => progress.clone(),
             _ => return Archival::Pending,
         };
         let view = self.replica().view();
         let keks = vault::keks(&view);
         // Only the latest export is recorded, so nothing is known about the key before it.
         let has_only_next_key = !keks.next.is_empty() && keks.exported == keks.next;
-        let newest = backup::backups(&view).newest;
-        let needs_former_key = newest.map_or(0, |newest| newest.taken_at) < keks.rekeyed_at;
-        if !is_shared {
+        let needs_former_key = !self
+            .keks()
+            .current(&view)
+            .is_ok_and(|kek| kek.id() == progress.backup_kek_id);
+        if progress.not_shared.is_some() {
             Archival::NotShared
         } else if self.is_kek_unexported(&view) || has_only_next_key {
             Archival::KeyNotExported
@@ -263,12 +280,18 @@ fn log_status(progress: &Progress, applied: u64) -> wire::ArchiveStatus {
     } else {
         String::new()
     };
+    // A new leader already writes while it reads the earlier segments back.
+    let index = if progress.listed_at_ms == 0 {
+        0
+    } else {
+        progress.stored
+    };
     wire::ArchiveStatus {
-        index: progress.stored,
-        lag_entries: if progress.stored == 0 {
+        index,
+        lag_entries: if index == 0 {
             0
         } else {
-            applied.saturating_sub(progress.stored)
+            applied.saturating_sub(index)
         },
         lag_ms: millis(lag),
         checked_at_ms: progress.listed_at_ms,

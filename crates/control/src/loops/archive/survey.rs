@@ -1,86 +1,124 @@
-//! The archiver's checks of its store: where the archive ends, and whether the replicas share a directory.
+//! The archiver's checks of its store: where the intact archive ends, and whether the replicas share a directory.
 
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use palyra_backup::archive::{Listing, Segment, Span, backup_name, name_prefix, name_start};
 use palyra_platform as platform;
 use palyra_state::{backup, cluster};
 
 use super::{Archiver, Obstacle, Position};
+use crate::components::archive::{ArchiveStore, KnownBackup, Versions};
 use crate::components::peer_messages::{Answer, AskFile, Call};
 
 /// How long a replica may take to look for a file. One that has been silent for this long is not asked.
 const PEER_WAIT: Duration = Duration::from_secs(1);
 
-/// The number of earlier segments that a survey reads back, besides the last one.
+/// The number of unchanged segments that a routine survey reads again, because a disk can decay without a trace.
 const SAMPLE: usize = 4;
+/// The number of segments that are read at once, which hides a bucket's latency.
+const READS: usize = 16;
 
 impl Archiver {
-    /// Finds the end of the archive, and checks that the store's last segment belongs to this log.
-    pub(super) async fn survey(&mut self) -> Result<(), Obstacle> {
-        let listing = self.list().await?;
-        let backup = *listing.backups.last().ok_or(Obstacle::NeedsBackup)?;
-        self.check_not_ahead(listing.end()).await?;
-        let chain = listing.chain(backup);
-        // A sample of the earlier segments, because reading all would delay confirmations for minutes.
-        let earlier = chain.len().saturating_sub(1);
-        let start = platform::random_below(earlier.max(1) as u64) as usize;
-        for span in chain[..earlier]
-            .iter()
-            .cycle()
-            .skip(start)
-            .take(earlier.min(SAMPLE))
-        {
-            self.check_segment(*span).await?;
+    /// Finds the end of the archive, and reads back the segments that are new to this leader or have changed. The
+    /// archive ends before a damaged segment, so its entries are written again.
+    pub(super) async fn survey(&mut self, is_routine: bool) -> Result<(), Obstacle> {
+        let listed_at_ms = self.control.replica().log_ms();
+        let mut listed = self.list().await?;
+        let mut chain = self.find_end(&listed).await?;
+        if is_routine {
+            self.sampled_at = platform::now();
+            let start = platform::random_below(chain.len().max(1) as u64) as usize;
+            for span in chain.iter().cycle().skip(start).take(SAMPLE) {
+                self.findings.forget(&span.name(&self.cluster_id));
+            }
         }
-        let written = match chain.last() {
-            Some(last) => self.check_segment(*last).await?,
-            None => self.place_before(&listing, backup),
-        };
-        let newest = match chain.last() {
-            Some(last) => last.name(&self.cluster_id),
-            None => backup_name(&self.cluster_id, backup),
-        };
-        self.position = Some(Position {
-            backup,
-            written,
-            segments: chain.len(),
-            newest,
-            surveyed_at: platform::now(),
-        });
+        while !self.read_back(chain, &listed).await? {
+            listed = self.list().await?;
+            chain = self.find_end(&listed).await?;
+        }
         let is_on_own_disk = self.store()?.is_on_own_disk().await;
+        let position = self.position.as_ref().ok_or(Obstacle::NeedsBackup)?;
         self.archive.progress.send_modify(|progress| {
-            progress.stored = written.max(backup);
+            progress.stored = position.written.max(position.backup);
             progress.checked = progress.checked.min(progress.stored);
-            progress.listed_at_ms = self.control.replica().log_ms();
+            progress.listed_at_ms = listed_at_ms;
             progress.is_on_own_disk = is_on_own_disk;
         });
         Ok(())
     }
 
-    /// Lists the store, and surveys it again unless it still has every file up to the position.
-    pub(super) async fn survey_again(&mut self) -> Result<(), Obstacle> {
-        let listing = self.list().await?;
-        let reach = listing.backups.last().map(|backup| listing.reach(*backup));
-        if reach < self.position.as_ref().map(|position| position.written) {
-            return self.survey().await;
-        }
-        Ok(())
+    /// Sets the position, and returns the segments that lead there from the newest backup.
+    async fn find_end(&mut self, listed: &Versions) -> Result<Vec<Span>, Obstacle> {
+        self.findings.retain(listed);
+        let mut listing = self.listing(listed);
+        let backup = *listing.backups.last().ok_or(Obstacle::NeedsBackup)?;
+        self.check_not_ahead(listing.end()).await?;
+        let kek_id = self.check_backup(backup, listed).await?;
+        self.archive
+            .progress
+            .send_modify(|progress| progress.backup_kek_id = kek_id);
+        let id = &self.cluster_id;
+        listing
+            .segments
+            .retain(|span| self.findings.is_intact(&span.name(id)) != Some(false));
+        let chain = listing.chain(backup);
+        let (written, newest) = match chain.last() {
+            Some(last) => (last.last, last.name(id)),
+            None => (self.place_before(&listing, backup), backup_name(id, backup)),
+        };
+        self.position = Some(Position {
+            backup,
+            written,
+            newest,
+        });
+        Ok(chain)
     }
 
-    /// A cheaper [`Archiver::survey_again`], which notices an emptied store or a lost mount.
-    pub(super) async fn check_backup(&mut self) -> Result<(), Obstacle> {
-        let backup = self.position.as_ref().map_or(0, |position| position.backup);
-        if self.store()?.has(&backup_name(&self.cluster_id, backup)).await {
-            return Ok(());
+    /// Returns the id of a backup's key. A new backup must replace one that is damaged or unreadable.
+    async fn check_backup(&mut self, index: u64, listed: &Versions) -> Result<String, Obstacle> {
+        let name = backup_name(&self.cluster_id, index);
+        if let Some(known) = self.findings.backup.as_ref().filter(|known| known.name == name) {
+            return known.kek_id.clone().ok_or(Obstacle::NeedsBackup);
         }
-        self.survey().await
+        let kek_id = self.store()?.verify_backup(&name).await.map_err(|cause| {
+            tracing::warn!(cause, "the newest backup cannot be verified");
+            Obstacle::NeedsBackup
+        })?;
+        self.findings.backup = Some(KnownBackup {
+            version: listed.get(&name).cloned().unwrap_or_default(),
+            kek_id: kek_id.clone(),
+            name,
+        });
+        kek_id.ok_or(Obstacle::NeedsBackup)
+    }
+
+    /// Reads those of the segments that have no finding, starting with the newest. Returns whether all are intact.
+    async fn read_back(&mut self, mut spans: Vec<Span>, listed: &Versions) -> Result<bool, Obstacle> {
+        let store = self.store()?;
+        spans.retain(|span| self.findings.is_intact(&span.name(&self.cluster_id)).is_none());
+        let mut are_intact = true;
+        for (number, batch) in spans.rchunks(READS).enumerate() {
+            // A new leader may have much to read, and the log does not wait.
+            if number > 0 && are_intact {
+                self.write_if_due().await?;
+            }
+            let verdicts = join_all(batch.iter().map(|span| self.check_segment(&*store, *span))).await;
+            for (span, verdict) in batch.iter().zip(verdicts) {
+                let is_intact = verdict?;
+                let name = span.name(&self.cluster_id);
+                self.findings
+                    .record(&name, listed.get(&name).cloned().unwrap_or_default(), is_intact);
+                are_intact &= is_intact;
+            }
+        }
+        Ok(are_intact)
     }
 
     /// Lists the files from the newest known backup on. Lists all files if that backup or its segments are not there.
-    async fn list(&mut self) -> Result<Listing, Obstacle> {
+    async fn list(&mut self) -> Result<Versions, Obstacle> {
         let known = match &self.position {
             Some(position) => position.backup,
             None => {
@@ -88,18 +126,22 @@ impl Archiver {
                 newest.map_or(0, |newest| newest.index)
             }
         };
-        let listing = self.list_from(known).await?;
+        let listed = self.list_from(known).await?;
+        let listing = self.listing(&listed);
         if known == 0 || !(listing.backups.is_empty() || listing.segments.is_empty()) {
-            return Ok(listing);
+            return Ok(listed);
         }
         self.list_from(0).await
     }
 
-    async fn list_from(&mut self, index: u64) -> Result<Listing, Obstacle> {
+    async fn list_from(&mut self, index: u64) -> Result<Versions, Obstacle> {
         let store = self.store()?;
         let id = &self.cluster_id;
-        let names = store.list(&name_prefix(id), &name_start(id, index)).await?;
-        Ok(Listing::new(id, &names))
+        Ok(store.list(&name_prefix(id), &name_start(id, index)).await?)
+    }
+
+    fn listing(&self, listed: &Versions) -> Listing {
+        Listing::new(&self.cluster_id, &Vec::from_iter(listed.keys().cloned()))
     }
 
     /// Fails if the store has entries that were never committed here. They belong to a history that was rolled back.
@@ -117,33 +159,61 @@ impl Archiver {
         )))
     }
 
-    /// Reads a segment back, compares it with the log, and returns the index after which the archive continues.
-    async fn check_segment(&mut self, span: Span) -> Result<u64, Obstacle> {
-        let file = self.store()?.read(&span.name(&self.cluster_id)).await?;
+    /// Returns `None` if the segment stays unreadable while the store serves other files.
+    async fn read_segment(&self, store: &dyn ArchiveStore, name: &str) -> Result<Option<Vec<u8>>, String> {
+        let cause = match store.read(name).await {
+            Ok(file) => return Ok(Some(file)),
+            Err(cause) => cause,
+        };
+        match &self.findings.backup {
+            Some(backup) if store.has(&backup.name).await => {
+                tracing::warn!(cause, "an archived segment cannot be read");
+                Ok(store.read(name).await.ok())
+            }
+            _ => Err(cause),
+        }
+    }
+
+    /// Returns whether a segment is intact. Fails if it belongs to another history, because a replay would apply it.
+    async fn check_segment(&self, store: &dyn ArchiveStore, span: Span) -> Result<bool, Obstacle> {
+        let Some(file) = self.read_segment(store, &span.name(&self.cluster_id)).await? else {
+            return Ok(false);
+        };
         let replica = self.control.replica().clone();
         let keys = replica.look(|state| self.control.keks().all(state));
         let cluster_id = self.cluster_id.clone();
         platform::blocking(move || {
-            let segment =
-                Segment::open(&file, &cluster_id, span, &keys).map_err(|_| Obstacle::NeedsBackup)?;
+            let segment = match Segment::open(&file, &cluster_id, span, &keys) {
+                Ok(segment) => segment,
+                Err(error) => {
+                    tracing::warn!("the archived segment {} {error}", span.name(&cluster_id));
+                    return Ok(false);
+                }
+            };
             let own = replica
                 .applied_entries(span.last, span.last, 1)
                 .map_err(|error| error.to_string())?;
             if own.is_some_and(|own| own.last() != segment.entries.last()) {
                 return Err(Obstacle::NeedsBackup);
             }
-            Ok(span.last)
+            Ok(true)
         })
         .await
     }
 
     /// Where to continue if no segment follows the newest backup. If the log still has the entries after the last
-    /// segment, they are written too, so that older backups can be replayed without a gap.
+    /// segment, or else after the previous backup, they are written too, so that older backups can be replayed.
     fn place_before(&self, listing: &Listing, backup: u64) -> u64 {
         let ends = listing.segments.iter().map(|span| span.last);
         let purged = self.control.replica().status().purged;
+        let previous = listing
+            .backups
+            .iter()
+            .copied()
+            .rfind(|index| (purged..backup).contains(index));
         ends.filter(|last| (purged..=backup).contains(last))
             .max()
+            .or(previous)
             .unwrap_or(backup)
     }
 

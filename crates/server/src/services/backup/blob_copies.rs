@@ -2,7 +2,7 @@
 //!
 //! A file's name is derived from the blob's digest and the KEK. So it does not reveal the digest, and a rekey causes
 //! new copies. A copy that the cluster no longer needs gets an empty marker file with the log index of that moment, and
-//! is deleted when every kept backup is newer.
+//! is deleted when every kept backup is newer. A copy counts only after it was read back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -11,17 +11,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use aws_lc_rs::digest::{Context, SHA256};
-use palyra_backup::{Kind, Manifest, Part, Writer};
+use palyra_backup::{Kind, Manifest, Part, Reader, Writer};
 use palyra_control::{BlobCopies, Control};
-use palyra_pki::{Kek, Root};
+use palyra_pki::{Kek, Keyring, Root};
 use palyra_replica::Replica;
 use palyra_state::backup::{self, Schedule};
 use palyra_state::{Digest, blobs};
 use tokio::task::spawn_blocking;
 
-use super::archive::message;
+use super::archive::{message, read_back};
 use super::copy::Scratch;
 use super::store::{self, Store};
 
@@ -30,8 +30,13 @@ const POLL: Duration = Duration::from_secs(1);
 /// The time between two passes if nothing has changed, and after a failure.
 const RECHECK: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// An unchanged copy is read again after this time, because a disk can decay without a trace.
+const REREAD: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Separates a copy's name from the log index in the name of its marker.
 const UNUSED: &str = ".unused-";
+
+/// The copies that this leader has read back: the version and the time of that, by name.
+type Intact = BTreeMap<String, (String, Instant)>;
 
 /// The start of the names of a cluster's copies.
 pub(super) fn prefix(cluster_id: &str) -> String {
@@ -72,11 +77,17 @@ async fn repeat_passes(control: &Control, replica: &Replica, schedule: &Schedule
     // A rekey changes the record of the backups, and so does each backup, after which copies may be pruned.
     let inputs = || replica.look(|state| (blobs::totals(state), backup::backups(state)));
     let mut copies = BlobCopies::default();
+    let mut intact = Intact::new();
     loop {
         let seen = inputs();
         let began = Instant::now();
+        // It stays 0 if the store cannot be listed.
+        copies.copied = 0;
         let outcome = match Pass::begin(control, replica, schedule, data_dir).await {
-            Ok(pass) => pass.run(control, &mut copies).await,
+            Ok(pass) => {
+                pass.run(control, &mut copies, &mut intact, || inputs() != seen)
+                    .await
+            }
             Err(error) => Err(error),
         };
         copies.failure = outcome.err().map(message);
@@ -88,7 +99,12 @@ async fn repeat_passes(control: &Control, replica: &Replica, schedule: &Schedule
         } else {
             RECHECK
         };
-        while inputs() == seen && began.elapsed() < pause {
+        let archive_needed_backup = control.archive_needs_backup();
+        // The archiver lists the store more often, and so notices first that it has lost files.
+        while inputs() == seen
+            && began.elapsed() < pause
+            && control.archive_needs_backup() == archive_needed_backup
+        {
             tokio::time::sleep(POLL).await;
         }
     }
@@ -101,6 +117,7 @@ struct Pass {
     manifest: Manifest,
     kek: Kek,
     root: Root,
+    ring: Keyring,
     /// The digest and size of each blob, by the name of its copy.
     needed: BTreeMap<String, (Digest, u64)>,
     data_dir: PathBuf,
@@ -113,7 +130,8 @@ impl Pass {
         schedule: &Schedule,
         data_dir: &Path,
     ) -> Result<Arc<Pass>> {
-        let store = Store::open(schedule, &control.prepare_backup().await?).await?;
+        let ring = control.prepare_backup().await?;
+        let store = Store::open(schedule, &ring).await?;
         let view = replica.view();
         let (manifest, kek, root) = control.archive_keys(&view)?;
         let mut pass = Pass {
@@ -122,6 +140,7 @@ impl Pass {
             manifest,
             kek,
             root,
+            ring,
             needed: BTreeMap::new(),
             data_dir: data_dir.to_owned(),
         };
@@ -135,20 +154,38 @@ impl Pass {
         Ok(listing.await?)
     }
 
-    /// Copies the blobs that the store lacks. One that fails does not hold up the others.
-    async fn run(self: Arc<Self>, control: &Control, copies: &mut BlobCopies) -> Result<()> {
-        let stored = BTreeSet::from_iter(self.store.list(&prefix(&self.manifest.cluster_id), "").await?);
-        let lacking: Vec<_> = self
-            .needed
-            .iter()
-            .filter(|(name, _)| !stored.contains(*name))
-            .collect();
-        copies.copied = (self.needed.len() - lacking.len()) as u64;
+    /// Makes sure that each blob has an intact copy. One that fails does not hold up the others.
+    async fn run(
+        self: Arc<Self>,
+        control: &Control,
+        copies: &mut BlobCopies,
+        intact: &mut Intact,
+        is_outdated: impl Fn() -> bool,
+    ) -> Result<()> {
+        let stored = self
+            .store
+            .versions(&prefix(&self.manifest.cluster_id), "")
+            .await?;
+        intact.retain(|name, (version, read_at)| {
+            self.needed.contains_key(name) && stored.get(name) == Some(version) && read_at.elapsed() < REREAD
+        });
+        copies.copied = intact.len() as u64;
+        let mut open = Vec::from_iter(self.needed.iter().filter(|(name, _)| !intact.contains_key(*name)));
+        // Blobs without any copy go first.
+        open.sort_by_key(|(name, _)| stored.contains_key(*name));
         let mut outcome = Ok(());
-        for (name, (digest, size)) in lacking {
+        let began = Instant::now();
+        for (name, (digest, size)) in open {
+            // Reading old copies back must not delay the copy of a new blob.
+            if stored.contains_key(name) && began.elapsed() > RETRY_DELAY && is_outdated() {
+                return outcome;
+            }
             control.note_blob_copies(copies.clone());
-            match self.copy(name, *digest, *size).await {
-                Ok(()) => copies.copied += 1,
+            match self.ensure_copy(name, stored.get(name), *digest, *size).await {
+                Ok(version) => {
+                    intact.insert(name.clone(), (version, Instant::now()));
+                    copies.copied += 1;
+                }
                 Err(error) => {
                     copies.failure = Some(format!("{error:#}"));
                     outcome = Err(error);
@@ -157,10 +194,45 @@ impl Pass {
         }
         if self.prunes {
             // After a rekey, a copy under the old key may be the only one. So nothing is marked after a failure.
-            let pruned = self.prune(&stored, outcome.is_ok()).await;
+            let pruned = self.prune(&stored.into_keys().collect(), outcome.is_ok()).await;
             outcome = outcome.and(pruned.context("unused copies were not deleted"));
         }
         outcome
+    }
+
+    /// Copies a blob unless the `listed` version of its copy is intact. Returns the version that was read back.
+    async fn ensure_copy(
+        self: &Arc<Self>,
+        name: &str,
+        listed: Option<&String>,
+        digest: Digest,
+        size: u64,
+    ) -> Result<String> {
+        if let Some(version) = listed {
+            if self.is_intact(name, digest, size).await? {
+                return Ok(version.clone());
+            }
+            tracing::warn!(name, "the copy of a blob is damaged");
+        }
+        self.copy(name, digest, size).await?;
+        let version = self.store.version(name).await?;
+        ensure!(
+            self.is_intact(name, digest, size).await?,
+            "the store does not return {name} as it was written"
+        );
+        Ok(version)
+    }
+
+    /// Whether a copy decrypts to the blob. Fails if it cannot be read.
+    async fn is_intact(&self, name: &str, digest: Digest, size: u64) -> Result<bool> {
+        let ring = self.ring.clone();
+        let decrypt = move |reader: Reader<'_>| {
+            let mut plain = Hashing::new(io::sink());
+            reader
+                .decrypt(&ring, &mut plain)
+                .map(|()| plain.check(digest).is_ok())
+        };
+        Ok(read_back(&self.store, name, size, &self.data_dir, decrypt).await? == Some(true))
     }
 
     async fn copy(self: &Arc<Self>, name: &str, digest: Digest, size: u64) -> Result<()> {
@@ -179,8 +251,9 @@ impl Pass {
             .data_dir
             .join(crate::services::blobs::DIRECTORY)
             .join(digest.to_string());
-        let file =
-            File::open(path).context("the leader lacks the bytes of a blob: palyra blob ls --missing")?;
+        let file = File::open(path).map_err(|error| {
+            anyhow!("the leader cannot open a blob ({error}), see `palyra blob ls --missing`")
+        })?;
         let manifest = Manifest {
             kind: Kind::Blob,
             parts: vec![Part {

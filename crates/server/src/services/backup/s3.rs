@@ -20,14 +20,14 @@ use futures::StreamExt as _;
 use http::uri::Authority;
 use http::{Method, Request, Response, StatusCode, header};
 use md5::{Digest as _, Md5};
-use palyra_control::ReceiverRoute;
+use palyra_control::{ReceiverRoute, Versions};
 use palyra_state::allowlist::Target;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use zeroize::Zeroizing;
 
 use crate::net::outbound::{self, Client, Trust};
-use reply::{Fault, elements, first};
+use reply::{Fault, first, objects};
 
 /// The part size for multipart uploads. S3 requires at least 5 MiB.
 const PART: u64 = 8 << 20;
@@ -310,14 +310,15 @@ impl Bucket {
 
     /// Returns all keys that start with `prefix`, sorted and including the prefix.
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<String>> {
-        self.list_after(prefix, "").await
+        Ok(self.list_after(prefix, "").await?.into_keys().collect())
     }
 
-    /// Like [`Bucket::list`], but asks only for the keys that sort after `after`.
-    pub(crate) async fn list_after(&self, prefix: &str, after: &str) -> Result<Vec<String>> {
+    /// Like [`Bucket::list`], but asks only for the keys that sort after `after`, and adds their versions.
+    pub(crate) async fn list_after(&self, prefix: &str, after: &str) -> Result<Versions> {
         let listed = async {
             let path = format!("/{}", if self.virtual_host { "" } else { &self.name });
-            let (mut keys, mut token) = (Vec::new(), None::<String>);
+            let mut keys = Versions::new();
+            let mut token = None::<String>;
             for _ in 0..PAGES_MAX {
                 let mut query = vec![("list-type", "2"), ("prefix", prefix)];
                 if token.is_none() && after > prefix {
@@ -332,9 +333,8 @@ impl Bucket {
                     page.contains("<ListBucketResult"),
                     "the response is not a bucket listing; is this the port of the S3 API?"
                 );
-                keys.extend(elements(&page, "Key"));
+                keys.extend(objects(&page));
                 if first(&page, "IsTruncated").as_deref() != Some("true") {
-                    keys.sort();
                     return Ok(keys);
                 }
                 token = Some(

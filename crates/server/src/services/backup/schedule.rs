@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use palyra_backup::archive::parse_backup_name;
 use palyra_backup::{Manifest, Reader};
-use palyra_control::Control;
+use palyra_control::{Control, KnownBackup};
 use palyra_host::files::{Folder, Mode, Replacement};
 use palyra_pki::Keyring;
 use palyra_replica::Replica;
@@ -372,6 +372,14 @@ impl Run {
             spawn_blocking(move || write(Checkpoint::take(&scratch, replica, &ring)?, &to, own_id)).await??;
         let name = store::name_of(&manifest);
         self.store.put(&name, &dir.join(&name)).await?;
+        let archives = self.known.schedule.as_ref().is_some_and(|schedule| schedule.log);
+        if archives && let Ok(version) = self.store.version(&name).await {
+            self.control.note_stored_backup(KnownBackup {
+                name: name.clone(),
+                version,
+                kek_id: Some(manifest.kek_id.clone()),
+            });
+        }
         let location = format!("{}{name}", self.location_prefix);
         tracing::info!(location, size, "a backup is stored");
         let backup = Backup {

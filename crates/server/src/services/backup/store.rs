@@ -3,6 +3,8 @@
 //! Only files that this cluster's schedule created are ever deleted. When a damaged backup is renamed, the original is
 //! deleted only after the copy is stored.
 
+mod directory;
+
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -11,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use palyra_backup::Manifest;
 use palyra_backup::archive::{self, Listing, Span};
+use palyra_control::Versions;
 use palyra_host::files::{self, Folder, Mode};
 use palyra_pki::{Keyring, Purpose};
 use palyra_state::backup::Schedule;
@@ -342,27 +345,44 @@ impl Store {
 
     /// Returns the names that begin with `start` and sort after `after`.
     pub(super) async fn list(&self, start: &str, after: &str) -> Result<Vec<String>> {
-        let mut names = Vec::new();
+        Ok(self.versions(start, after).await?.into_keys().collect())
+    }
+
+    /// Like [`Store::list`], with the version of each file.
+    pub(super) async fn versions(&self, start: &str, after: &str) -> Result<Versions> {
+        let is_wanted = {
+            let start = start.to_owned();
+            let after = after.to_owned();
+            move |name: &String| name.starts_with(&start) && *name > after
+        };
         match self {
             Store::Directory(dir) => {
-                let unlisted = || format!("cannot list {}", dir.display());
-                let mut entries = tokio::fs::read_dir(dir).await.with_context(unlisted)?;
-                while let Some(entry) = entries.next_entry().await.with_context(unlisted)? {
-                    names.extend(entry.file_name().into_string());
-                }
+                let path = dir.clone();
+                let listed = spawn_blocking(move || directory::list(&path, is_wanted)).await?;
+                listed.with_context(|| format!("cannot list {}", dir.display()))
             }
             Store::Bucket(bucket, prefix) => {
                 let keys = bucket
                     .list_after(&format!("{prefix}{start}"), &format!("{prefix}{after}"))
                     .await?;
-                names.extend(
-                    keys.iter()
-                        .filter_map(|key| Some(key.strip_prefix(prefix)?.to_owned())),
-                );
+                let files = keys
+                    .into_iter()
+                    .filter_map(|(key, version)| Some((key.strip_prefix(prefix)?.to_owned(), version)));
+                Ok(files.filter(|(name, _)| is_wanted(name)).collect())
             }
         }
-        names.retain(|name| name.starts_with(start) && name.as_str() > after);
-        Ok(names)
+    }
+
+    /// Returns the version that a listing shows for a file.
+    pub(super) async fn version(&self, name: &str) -> Result<String> {
+        let missing = || format!("the store does not list {name}");
+        match self {
+            Store::Directory(dir) => {
+                let metadata = tokio::fs::metadata(dir.join(name)).await.with_context(missing)?;
+                Ok(directory::version(&metadata))
+            }
+            Store::Bucket(..) => self.versions(name, "").await?.remove(name).with_context(missing),
+        }
     }
 
     /// Returns a file's bytes. Stops reading once it has `limit` of them.

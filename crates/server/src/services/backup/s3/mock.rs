@@ -124,8 +124,13 @@ impl State {
             _ => {
                 let keys: Vec<_> = self
                     .objects
-                    .keys()
-                    .map(|key| format!("<Key>{key}</Key>"))
+                    .iter()
+                    .map(|(key, bytes)| {
+                        format!(
+                            "<Contents><Key>{key}</Key><Size>{}</Size></Contents>",
+                            bytes.len()
+                        )
+                    })
                     .collect();
                 return format!("<ListBucketResult>{}", keys.concat()).into_response();
             }

@@ -82,13 +82,22 @@ impl From<anyhow::Error> for Fault {
     }
 }
 
+/// Returns the key and the version of each object in a page of a listing. The version leaves out the time, because a
+/// change of the storage class can alter that.
+pub(super) fn objects(page: &str) -> impl Iterator<Item = (String, String)> {
+    page.split("</Contents>").filter_map(|object| {
+        let version = ["Size", "ETag"].map(|name| first(object, name).unwrap_or_default());
+        Some((first(object, "Key")?, version.join(" ")))
+    })
+}
+
 /// Returns the text of the first element called `name`.
 pub(super) fn first(xml: &str, name: &str) -> Option<String> {
     elements(xml, name).into_iter().next()
 }
 
 /// Returns the text of each element called `name`. Supports only elements without attributes or children.
-pub(super) fn elements(xml: &str, name: &str) -> Vec<String> {
+fn elements(xml: &str, name: &str) -> Vec<String> {
     xml.split(&format!("<{name}>"))
         .skip(1)
         .filter_map(|rest| Some(unescape(rest.split_once('<')?.0)))

@@ -107,6 +107,14 @@ async fn s3_listing_fetches_all_pages_despite_a_503_response() {
     assert!(requests.lock().unwrap()[2].contains("continuation-token=x%2F%3D&"));
 }
 
+#[test]
+fn version_of_an_object_is_its_size_and_tag_in_any_order() {
+    let page = "<Contents><ETag>&quot;x&quot;</ETag><Key>a</Key><Size>1</Size></Contents>\
+                <Contents><Key>b</Key><Size>2</Size><ETag>y</ETag></Contents>";
+    let found = Vec::from_iter(super::objects(page).map(|(key, version)| format!("{key}: {version}")));
+    assert_eq!(found, ["a: 1 \"x\"", "b: 2 y"]);
+}
+
 #[tokio::test]
 async fn s3_upload_is_aborted_if_a_200_response_contains_an_error() {
     let (bucket, requests) = scripted(&[
