@@ -252,7 +252,13 @@ fn stall_disk(cluster: &mut Healthy) -> bool {
 }
 
 /// The starts of the statements that only a cluster with zones, a standby or an archive makes.
-const NEEDS_OTHER_SETTINGS: [&str; 4] = ["sites ", "* is a standby", "ok zones without", "log archived"];
+const NEEDS_OTHER_SETTINGS: [&str; 5] = [
+    "blobs * copied",
+    "sites ",
+    "* is a standby",
+    "ok zones without",
+    "log archived",
+];
 
 #[test]
 fn every_statement_of_a_healthy_cluster_has_a_row() {

@@ -12,7 +12,7 @@ pub(super) fn archive(lab: &Lab) {
     let guide = std::fs::read_to_string("../docs/guides/continuous-backup.md").unwrap();
     let commands = guide.split("```").nth(1).unwrap().trim_start_matches("sh");
     let commands = commands.replace("s3://backups/fleet", "$PWD/store");
-    lab.sh(format!("set -e; mkdir store {commands}"))
+    lab.sh(format!("set -e; mkdir -p store {commands}"))
         .exits(0, "archived up to index");
 }
 
@@ -22,6 +22,21 @@ fn add_and_remove(lab: &Lab, name: &str) -> u64 {
     let removed = lab.json(format!("operator remove {name} --yes"));
     assert_eq!(removed["archived"], true);
     removed["index"].as_u64().unwrap()
+}
+
+/// Changes some bytes near the end of a file, and keeps its size.
+fn overwrite(lab: &Lab, file: &str) {
+    lab.sh(format!(
+        "f=$(ls {file}); printf damaged | dd of=$f bs=1 seek=$(($(wc -c <$f) - 100)) conv=notrunc"
+    ))
+    .ok();
+}
+
+/// Confirms an ending, and checks that a restore from the store has it.
+#[track_caller]
+fn confirm_and_restore(lab: &Lab, name: &str) {
+    let index = add_and_remove(lab, name);
+    assert!(lab.json(format!("{RESTORE} --dry-run"))["last_index"].as_u64() >= Some(index));
 }
 
 #[test]
@@ -73,12 +88,16 @@ fn gap_damage_or_a_time_stops_the_replay_and_holds_the_cluster() {
     dry_run().exits(0, "state hashes match");
     lab.sh("cp -r store whole; mkdir empty; ls store/*.log | tail -n 2 | head -n 1 >middle")
         .ok();
+    lab.run("backup verify $(cat middle)")
+        .exits(2, "is a segment of the log");
     lab.sh("truncate -s -1 $(cat middle)").ok();
     dry_run().exits(12, "are lost, because*is damaged");
     lab.sh("rm $(cat middle)").ok();
     dry_run().exits(12, "no segment has entry");
     dry_run().exits(12, "held*only restored is admitted");
     lab.sh("rm -r store; mv whole store").ok();
+    lab.run("backup restore $(ls store/*.backup) --kek kek.key --dry-run")
+        .exits(0, "restore with --log");
     lab.run("backup restore store --log empty --kek kek.key --dry-run")
         .exits(7, "no log archive");
     lab.run(format!("{RESTORE} --until 2d --dry-run"))
@@ -92,7 +111,11 @@ fn gap_damage_or_a_time_stops_the_replay_and_holds_the_cluster() {
     lab.sh("rm -r r1; mv new r1").ok();
     lab.start_replica(1);
     lab.retry("node ls");
-    let opened = lab.ok("cluster open --audit-export r1/later-audit --yes");
+    write(&lab, "meanwhile");
+    lab.run("operator remove meanwhile --yes")
+        .exits(12, "E1404*held cluster archives nothing");
+    // The only voter has the store on its own disk, so the opening cannot be confirmed.
+    let opened = lab.ok("cluster open --audit-export r1/later-audit --yes 2>error; grep E1404 error");
     assert!(
         opened
             .lines()
@@ -150,15 +173,23 @@ fn directory_that_one_replica_does_not_share_confirms_nothing() {
 }
 
 #[test]
-fn replay_spans_a_rekey_and_a_root_rotation_and_needs_both_keys() {
-    let mut lab = Lab::new(2);
-    archive(&lab);
+fn replay_spans_a_new_feature_level_a_rekey_and_a_root_rotation_and_needs_both_keys() {
+    let mut lab = Lab::with_settings(2, "[upgrade]\npin_feature_level = 6");
+    lab.until("cluster status", |status| status["feature_level"] == 6);
+    lab.sh("mkdir store; palyra backup schedule --to $PWD/store").ok();
     lab.sh("cp store/*.backup first.backup").ok();
+    assert_eq!(lab.json("backup inspect first.backup")["feature_level"], 6);
+    lab.sh("sed -i /pin_feature_level/d r?/palyrad.toml").ok();
+    for id in 1..=2 {
+        lab.kill(id);
+        lab.start_replica(id);
+    }
+    archive(&lab);
     write(&lab, "eve");
     lab.ok("vault rekey begin");
     lab.retry("vault rekey advance");
     lab.run("operator remove eve --yes")
-        .exits(12, "E1404*not been exported");
+        .exits(12, "E1404*exported last");
     lab.ok("vault kek export --out second.key");
     lab.ok("ca rotate root begin");
     lab.retry("ca status && palyra ca rotate root advance --from distribute");
@@ -174,15 +205,155 @@ fn replay_spans_a_rekey_and_a_root_rotation_and_needs_both_keys() {
 fn trial_finds_a_damaged_segment_and_a_restore_sees_that_the_archive_was_turned_off() {
     let lab = Lab::new(2);
     archive(&lab);
-    add_and_remove(&lab, "first");
-    add_and_remove(&lab, "second");
-    lab.sh("truncate -s -1 $(ls store/*.log | tail -n 2 | head -n 1)")
-        .ok();
-    lab.run("backup schedule --to $PWD/store --log --blobs")
-        .exits(14, "trial replay*is damaged");
+    // A routine survey may find the damage first, and repair it.
+    let mut names = (0..).map(|number| format!("eve{number}"));
+    wait_for("a failed trial", || {
+        add_and_remove(&lab, &names.next().unwrap());
+        lab.sh("ls store/*.log | tail -n 1 >middle").ok();
+        add_and_remove(&lab, &names.next().unwrap());
+        lab.sh("touch -r $(cat middle) time").ok();
+        overwrite(&lab, "$(cat middle)");
+        lab.sh("touch -r time $(cat middle)").ok();
+        lab.run("backup schedule --to $PWD/store --log --blobs")
+            .has("trial replay*is damaged")
+    });
     lab.ok("backup schedule --off");
     wait_for("the last segment", || {
         lab.run(format!("{RESTORE} --dry-run"))
             .has("did not archive its log after that")
     });
+}
+
+#[test]
+fn damage_in_the_store_is_repaired_before_the_next_ending_is_confirmed() {
+    let lab = Lab::new(2);
+    archive(&lab);
+    for number in 0..8 {
+        add_and_remove(&lab, &format!("eve{number}"));
+    }
+    overwrite(&lab, "$(ls store/*.log | tail -n 3 | head -n 1)");
+    confirm_and_restore(&lab, "same-leader");
+
+    overwrite(&lab, "$(ls store/*.log | tail -n 7 | head -n 1)");
+    lab.ok("cluster transfer-leader");
+    confirm_and_restore(&lab, "new-leader");
+
+    lab.sh("f=$(ls store/*.log | tail -n 1); rm $f; mkdir $f").ok();
+    let index = add_and_remove(&lab, "unreadable");
+    lab.sh("find store -mindepth 1 -type d -delete").ok();
+    assert!(lab.json(format!("{RESTORE} --dry-run"))["last_index"].as_u64() >= Some(index));
+
+    lab.ok("backup save manual.backup");
+    overwrite(&lab, "store/*.backup");
+    lab.ok("cluster transfer-leader");
+    write(&lab, "last");
+    let removed = lab.run("operator remove last --yes");
+    // On a slow machine, the new backup takes longer than the command waits.
+    if removed.has("E1404") {
+        lab.retry("backup status");
+    }
+    lab.ok(format!("{RESTORE} --dry-run"));
+}
+
+#[test]
+fn damaged_copy_of_a_blob_is_replaced_and_an_unreadable_one_does_not_count() {
+    let lab = Lab::new(2);
+    archive(&lab);
+    let put = |count: u64| lab.sh(format!("seq {count}000 >file; palyra blob put file")).ok();
+    put(1);
+    lab.repeat("backup status", |status| status.has("1 of 1 copied"));
+    lab.sh("ls store/palyra-blob-* >first").ok();
+    overwrite(&lab, "$(cat first)");
+    put(2);
+    lab.repeat("backup status", |status| status.has("2 of 2 copied"));
+    add_and_remove(&lab, "eve");
+    assert_eq!(lab.json(format!("{RESTORE} --dry-run"))["restored_blobs"], 2);
+
+    lab.sh("rm $(cat first); mkdir $(cat first)").ok();
+    put(3);
+    lab.repeat("backup status", |status| status.has("blobs are not copied"))
+        .exits(14, "2 of 3 copied");
+}
+
+#[test]
+fn restore_from_an_outdated_mirror_is_held() {
+    let lab = Lab::new(2);
+    archive(&lab);
+    add_and_remove(&lab, "first");
+    lab.sh("mkdir mirror; cp store/palyra-* mirror").ok();
+    add_and_remove(&lab, "second");
+    lab.ok("backup schedule --to $PWD/store --log");
+    lab.run("backup restore store --log mirror --kek kek.key --dry-run")
+        .exits(12, "before the restored state");
+}
+
+#[test]
+fn repeating_an_unconfirmed_ending_does_not_confirm_it() {
+    let mut lab = Lab::new(2);
+    lab.add_node("node");
+    write(&lab, "ann");
+    lab.await_feature_level();
+    lab.sh("mkdir store; palyra backup schedule --to $PWD/store --log")
+        .ok();
+    lab.sh(r#"echo 'projects.shop.members = ["ann"]' >a.toml"#).ok();
+    let commands = [
+        "apply -f a.toml",
+        "egress policy set -f - --yes <<<'max_connections = 7'",
+        "team assign north node --yes",
+        "operator renew",
+        "device rotate node --reason leak --wait",
+        "cluster open",
+    ];
+    for command in commands.iter().flat_map(|command| [command; 2]) {
+        lab.run(command).exits(12, "E1404");
+    }
+    lab.ok("vault kek export --out kek.key");
+    for command in commands {
+        lab.ok(command);
+    }
+}
+
+#[test]
+fn export_from_a_damaged_archive_keeps_the_cluster_held() {
+    let mut lab = Lab::new(2);
+    archive(&lab);
+    lab.sh("date -u +%FT%T.%3NZ >time").ok();
+    add_and_remove(&lab, "first");
+    add_and_remove(&lab, "second");
+    lab.lose(&[1, 2]);
+    overwrite(&lab, "$(ls store/*.log | tail -n 1)");
+    let flags = format!("--data-dir new {} --context restored --use", as_replica(&lab, 1));
+    lab.run(format!("{RESTORE} --until $(cat time) {flags}"))
+        .exits(12, "after that time");
+    lab.sh("rm -r r1; mv new r1").ok();
+    lab.start_replica(1);
+    lab.retry("node ls");
+    lab.run("cluster open --audit-export r1/later-audit --yes")
+        .exits(12, "problem*may lack revocations");
+}
+
+#[test]
+fn backup_of_a_copy_is_incomplete_once_the_original_has_gone_on() {
+    let mut lab = Lab::new(2);
+    archive(&lab);
+    add_and_remove(&lab, "first");
+    lab.lose(&[1, 2]);
+    lab.ok(format!("{RESTORE} --data-dir copy {}", as_replica(&lab, 3)));
+    lab.serve("copy", "palyrad run --config copy/palyrad.toml");
+    let restore = "backup restore $(ls store/*.backup | tail -n 1) --log store --kek kek.key --dry-run";
+    lab.repeat_line("ls store/*.log | cut -d - -f 2 | uniq | wc -l", |clusters| {
+        clusters.has("2")
+    });
+    lab.retry(restore);
+    lab.stop("copy");
+
+    for id in 1..=2 {
+        lab.serve(
+            &format!("replica-{id}"),
+            format!("palyrad run --config r{id}/palyrad.toml"),
+        );
+    }
+    lab.retry("node ls");
+    add_and_remove(&lab, "second");
+    lab.run(restore).exits(12, "ran beside this one");
 }

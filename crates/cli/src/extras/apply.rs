@@ -28,6 +28,7 @@ use palyra_proto::notify::v1::CreateReceiverRequest;
 
 use self::files::{Files, Origin, Problem, title};
 use crate::nouns::deployment;
+use crate::shared::endings;
 use crate::shared::failure::{Failure, PROBLEMS, Result};
 use crate::shared::global::Global;
 use crate::shared::output::{Format, Out, confirm, note, pretty};
@@ -297,6 +298,9 @@ pub(crate) async fn apply(global: &Global, it: Apply) -> Result {
         other => other?,
     }
     if it.dry_run || !plan.changes.iter().any(report::writes) {
+        if !it.dry_run {
+            endings::confirm_state(&session.client).await?;
+        }
         session.close().await;
         out.plain(&report::view(&files, &plan)?, &report::summary(&plan, false))?;
         return it.await_deployments(global, &plan).await;

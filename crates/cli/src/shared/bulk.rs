@@ -17,7 +17,7 @@ use crate::shared::output::table::{Field, column, harmless, text};
 use crate::shared::output::{Format, Out, Record, Source, confirm, note};
 use crate::shared::pages::{ALL, PAGE};
 use crate::shared::search::Filters;
-use crate::shared::{stopped, teams};
+use crate::shared::{endings, stopped, teams};
 
 /// The clap group of the filter options. A bulk command needs one of these options or an explicit target.
 pub(crate) const SELECTED: &str = "selected";
@@ -138,6 +138,13 @@ impl Action {
             return Err(self.no_match(&request));
         }
         let mut due: Vec<&mut BulkResult> = results.iter_mut().filter(|one| one.outcome == CHANGED).collect();
+        let ends_access = matches!(
+            self.call,
+            BulkAction::AssignDevices | BulkAction::QuarantineWorkers
+        );
+        if !request.dry_run && due.is_empty() && ends_access {
+            endings::confirm_state(client).await?;
+        }
         if !request.dry_run && !due.is_empty() {
             if !yes {
                 confirm(&self.question(&due), "the same command; --dry-run lists them")?;

@@ -1,9 +1,11 @@
 //! Makes a command exit with 12 if it has ended an access, and the log archive has not confirmed that.
 //!
-//! Every client of this process reports its endings here, so no command can forget the check.
+//! Every client of this process reports its endings here, so only a command that skips its call must ask itself.
 
 use std::sync::{Mutex, PoisonError};
 
+use palyra_client::{Class, Client};
+use palyra_proto::backup::v1::WaitArchivedRequest;
 use palyra_proto::common::v1::{Archival, WriteInfo};
 
 use crate::shared::failure::{Failure, PARTIAL, Result};
@@ -20,6 +22,22 @@ pub(crate) fn observe(write: WriteInfo) {
     if write.archival() != Archival::Unspecified && last.is_none_or(|last| last.index <= write.index) {
         *last = Some(write);
     }
+}
+
+/// Waits until the cluster's present state is archived. This is for an ending that no call of this command has made:
+/// a command that finds nothing to change may be the repetition of one that was not confirmed.
+pub(crate) async fn confirm_state(client: &Client) -> Result {
+    match client.wait_archived(WaitArchivedRequest::default()).await {
+        Ok(response) => observe(WriteInfo {
+            index: response.index,
+            archival: response.archival,
+            ..WriteInfo::default()
+        }),
+        // Release 0.4.0 and earlier have no archive.
+        Err(error) if error.class == Class::Unsupported => {}
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
 }
 
 /// Adds an unconfirmed ending to the outcome of the command.

@@ -16,6 +16,7 @@ use palyra_proto::schedule::v1::ScheduleRequest;
 use serde::Serialize;
 
 use crate::nouns::journal::export::read_all;
+use crate::shared::endings;
 use crate::shared::failure::{Failure, PARTIAL, Result};
 use crate::shared::global::Global;
 use crate::shared::output::time::Moment;
@@ -86,6 +87,9 @@ struct Report {
 
 pub(super) async fn run(global: &Global, client: &Client, args: &Args) -> Result {
     let Some(hold) = client.get_backups().await?.hold else {
+        if !args.dry_run {
+            endings::confirm_state(client).await?;
+        }
         return report_open_cluster(global, args);
     };
     let mut report = Report::of(read_export(&hold, &args.audit_export)?, &hold, args.dry_run);

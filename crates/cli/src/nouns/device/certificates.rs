@@ -14,6 +14,7 @@ use palyra_proto::node::v1::{
 use serde::Serialize;
 
 use crate::shared::dry_run::{self, Change, DryRun};
+use crate::shared::endings;
 use crate::shared::failure::{Failure, PARTIAL, Result};
 use crate::shared::global::Global;
 use crate::shared::labels::{Labels, nodes};
@@ -141,6 +142,9 @@ pub(crate) async fn rotate(global: &Global, client: &Client, rotate: Rotate) -> 
     global.out().one(&view, answer.write.into(), &facts)?;
     if rotate.wait && !done {
         return Err(Failure::Silent(PARTIAL));
+    }
+    if rotate.wait {
+        endings::confirm_state(client).await?;
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ use palyra_types::allowlist::Allowlist;
 use serde_json::json;
 
 use super::file;
+use crate::shared::endings;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::time::Moment;
@@ -181,6 +182,8 @@ async fn edit(
         };
         let answer = client.set_egress_policy(request).await?;
         (version, source) = (answer.version, answer.write.into());
+    } else if !change.dry_run {
+        endings::confirm_state(client).await?;
     }
     let unchanged = if version == current.version {
         " (not changed)"

@@ -7,11 +7,12 @@ use palyra_client::{Class, Client, wall_ms};
 use palyra_proto::access::v1::{ListOperatorsRequest, OperatorInfo, RevokeCertificateRequest};
 use serde::Serialize;
 
+use crate::shared::endings;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::time::{Moment, millis, parse_limit};
 use crate::shared::session::Session;
-use crate::shared::session::renewal::{exchange, unusable};
+use crate::shared::session::renewal::{client_with, exchange, unusable};
 
 /// The options of `palyra operator renew`.
 #[derive(Debug, Args)]
@@ -48,6 +49,7 @@ pub(crate) async fn renew(global: &Global, session: &Session, renew: Renew) -> R
             "palyra operator show NAME tells its end",
         )
     })?;
+    endings::confirm_state(&client_with(session, &next)?).await?;
     let peer = next.identity().map_err(|error| unusable(&error.to_string()))?;
     let view = Renewed {
         fingerprint: hex::encode(peer.fingerprint),

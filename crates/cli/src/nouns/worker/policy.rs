@@ -16,6 +16,7 @@ use palyra_types::Feature;
 use serde::Serialize;
 
 use crate::nouns::run::placement;
+use crate::shared::endings;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::features;
 use crate::shared::global::Global;
@@ -316,6 +317,7 @@ async fn set(global: &Global, client: &Client, ask: Set) -> Result {
     }
     if changes.is_empty() {
         note("nothing changes: the policy is already the same");
+        endings::confirm_state(client).await?;
         let mut same = would;
         if let Some(policy) = &mut same.policy {
             policy.version = expected_version;

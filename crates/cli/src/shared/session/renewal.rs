@@ -61,10 +61,15 @@ pub(crate) async fn exchange(
     Ok(Some(next))
 }
 
+/// Returns a client of the session's cluster that uses the renewed credential.
+pub(crate) fn client_with(session: &Session, next: &Credential) -> Result<Client> {
+    let endpoints = Endpoints::kept(&session.stored()?.context.endpoints)?;
+    Ok(Client::new(next, Some(endpoints), ConnectOptions::default())?)
+}
+
 /// Uses the new certificate once, which invalidates the old one.
 async fn confirm(session: &Session, next: &Credential) -> Result {
-    let endpoints = Endpoints::kept(&session.stored()?.context.endpoints)?;
-    let client = Client::new(next, Some(endpoints), ConnectOptions::default())?;
+    let client = client_with(session, next)?;
     let request = ConfirmCertificateRequest {
         request_id: new_ulid(),
     };
