@@ -5,6 +5,7 @@
 //! The exit code is 0 if every promise was kept, 14 if not, and 1 if the run itself failed.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod archive;
 mod blobs;
 mod dispatch;
 mod egress;
@@ -137,6 +138,8 @@ enum Command {
     Lists(lists::Args),
     /// Measure latency and memory of a recall among many memory items, by words and with vectors
     Recall(recall::Args),
+    /// Measure the cost of the log archive for writes, and the speed and memory of its replay
+    Archive(archive::Args),
     /// Measure snapshot transfer to a lagging replica, and its effect on concurrent writes
     Snapshot(snapshot::Args),
     /// Run full write load for a long time, with frequent snapshots, a slow follower and a crashing follower
@@ -223,6 +226,7 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Growth(args) => Box::pin(growth::run(args, keep)).await,
         Command::Lists(args) => Box::pin(lists::run(args, keep)).await,
         Command::Recall(args) => Box::pin(recall::run(args, keep)).await,
+        Command::Archive(args) => Box::pin(archive::run(args, keep)).await,
         Command::Snapshot(args) => Box::pin(snapshot::run(args, keep)).await,
         Command::Soak(args) => Box::pin(soak::run(args, keep)).await,
         Command::Targets(args) => Box::pin(targets::run(args, keep)).await,

@@ -103,7 +103,7 @@ pub(crate) struct Round {
 }
 
 impl Round {
-    fn ops_per_s(&self) -> f64 {
+    pub(crate) fn ops_per_s(&self) -> f64 {
         float(self.ops) / self.time.as_secs_f64().max(f64::EPSILON)
     }
 
