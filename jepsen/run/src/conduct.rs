@@ -144,7 +144,8 @@ pub(crate) fn start_clients(run: &Arc<Run>, workload: &Arc<dyn Workload>) -> Joi
     let mut clients = JoinSet::new();
     clients.spawn(cluster::follow_status(Arc::clone(run)));
     for number in 0..run.settings.concurrency {
-        let (workload, run) = (Arc::clone(workload), Arc::clone(run));
+        let workload = Arc::clone(workload);
+        let run = Arc::clone(run);
         clients.spawn(async move { workload.client(&run, number).await });
     }
     clients
@@ -205,7 +206,8 @@ async fn strike(run: &Arc<Run>, asked: Vec<Asked>, plan: Vec<Step>) -> Vec<Done>
     let began = tokio::time::Instant::now();
     let mut steps = JoinSet::new();
     for step in plan {
-        let (run, asked) = (Arc::clone(run), Arc::clone(&asked));
+        let run = Arc::clone(run);
+        let asked = Arc::clone(&asked);
         steps.spawn(async move {
             tokio::select! {
                 () = sleep_until(began + Duration::from_millis(step.at_ms)) => {},
