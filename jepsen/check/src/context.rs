@@ -19,6 +19,9 @@ pub struct Facts {
     pub actors: Vec<String>,
     /// Replica names in display order. Each replica is read at the end of the run.
     pub replicas: Vec<String>,
+    /// The spares and standbys at the end of the run. They serve no clients, and are not in `replicas`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub learners: Vec<String>,
     /// Operations that write journal entries, in addition to the default ones.
     pub journaled: Vec<String>,
     /// True if no request was in flight at the last journal read. A request missing from the journal then had no

@@ -17,8 +17,12 @@
 //! - `membership.ids-once`: a removed replica is not a member at any later index.
 //! - `membership.removed-silent`: once its removal is acknowledged, a replica acknowledges no write and serves only
 //!   stale reads.
-//! - `membership.settles`: at the end, every replica reports exactly [`Facts::replicas`], all as voters.
+//! - `membership.settles`: at the end, every voter reports exactly [`Facts::replicas`] as voters and
+//!   [`Facts::learners`] as learners.
+//! - `membership.voters-kept`: once the journal has reached [`VOTERS_KEPT`] voters, no row leaves fewer. Runs only if
+//!   the run sets that bound.
 //!
+//! [`Facts::learners`]: crate::context::Facts::learners
 //! [`Facts::replicas`]: crate::context::Facts::replicas
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +40,9 @@ mod tests;
 
 /// The names of this workload's operations.
 pub const FUNCTIONS: &[&str] = &["members"];
+
+/// The name of the bound below which the number of voters must not fall.
+pub const VOTERS_KEPT: &str = "voters_kept";
 
 /// The journal actions that change the membership.
 pub const ACTIONS: &[&str] = &[
@@ -63,13 +70,17 @@ pub fn check(history: &History, context: &Context) -> Vec<Check> {
         (Ok(told), Ok(book)) => (told, book),
         (Err(why), _) | (_, Err(why)) => return vec![Check::unknown("membership.history", why)],
     };
-    vec![
+    let mut checks = vec![
         one_config(&told),
         chain(&told, &book),
         ids_once(&told, &book),
         removed_silent(history),
         settles(history, context, &told),
-    ]
+    ];
+    if let Some(least) = context.bound(VOTERS_KEPT) {
+        checks.push(voters_kept(&book, least));
+    }
+    checks
 }
 
 fn told(history: &History) -> Result<Vec<Told<'_>>, String> {
@@ -208,6 +219,39 @@ fn chain(told: &[Told<'_>], book: &Book<'_>) -> Check {
     Check::of(name, violations).fact("changes", known.len() - 1)
 }
 
+fn voters_kept(book: &Book<'_>, least: f64) -> Check {
+    let name = "membership.voters-kept";
+    let mut members = Members::new();
+    let mut was_reached = false;
+    let mut violations = Vec::new();
+    for ((index, ordinal), seen) in &book.rows {
+        let row = &seen.row;
+        if !ACTIONS.contains(&row.action.as_str()) {
+            continue;
+        }
+        let to = row.detail.get("to").map(String::as_str);
+        if let Err(why) = follow(&mut members, &row.action, &row.subject, to) {
+            return Check::unknown(name, format!("row {index}.{ordinal}: {why}"));
+        }
+        if voters(&members).len() as f64 >= least {
+            was_reached = true;
+        } else if was_reached {
+            let what = format!(
+                "row {index}.{ordinal} leaves fewer than {least} voters: {}",
+                show(&members)
+            );
+            violations.push(Violation::of(what, &[&seen.op]));
+        }
+    }
+    if !book.whole || !was_reached {
+        return Check::unknown(
+            name,
+            format!("the journal is incomplete, or never has {least} voters"),
+        );
+    }
+    Check::of(name, violations).fact("least", least)
+}
+
 fn ids_once(told: &[Told<'_>], book: &Book<'_>) -> Check {
     let mut removed: BTreeMap<u64, u64> = BTreeMap::new();
     for (cursor, seen) in &book.rows {
@@ -284,13 +328,23 @@ fn settles(history: &History, context: &Context, told: &[Told<'_>]) -> Check {
     let mut violations = Vec::new();
     for now in last.values() {
         let voters: BTreeSet<String> = voters(&now.members).iter().map(|id| format!("r{id}")).collect();
-        if voters != wanted || now.members.len() != wanted.len() {
-            let what = format!(
+        let learners = &context.facts.learners;
+        let found_learners = now
+            .members
+            .iter()
+            .filter(|(id, status)| *status == "learner" && learners.contains(&format!("r{id}")))
+            .count();
+        let has_others = now.members.len() != wanted.len() + learners.len();
+        if voters != wanted || found_learners != learners.len() || has_others {
+            let mut what = format!(
                 "after everything was whole {} has the members {}, where the voters are to be {}",
                 node(&now.op),
                 show(&now.members),
                 Vec::from_iter(wanted.clone()).join(", ")
             );
+            if !learners.is_empty() {
+                what += &format!(", and the learners {}", learners.join(", "));
+            }
             violations.push(Violation::of(what, &[&now.op]));
         }
     }

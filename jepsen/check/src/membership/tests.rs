@@ -204,3 +204,36 @@ fn membership_verdict_is_unknown_if_journal_rows_are_malformed() {
         Outcome::Unknown { .. }
     ));
 }
+
+#[test]
+fn checker_detects_a_vote_that_is_taken_before_its_successor_has_one() {
+    let mut context = context();
+    context.facts.bounds.insert(VOTERS_KEPT.to_owned(), 2.0);
+    let checks = check(&story(rows()), &context);
+    assert!(checks.iter().all(Check::holds), "{checks:?}");
+
+    let mut rows = rows();
+    rows.insert(7, status(13, 10, "1", "voter", "learner"));
+    let checks = check(&story(rows), &context);
+    assert!(crate::sketch::violated(&checks).contains(&"membership.voters-kept"));
+}
+
+#[test]
+fn final_members_must_have_exactly_the_expected_learners() {
+    for (status, learners, holds) in [
+        ("learner", vec!["r4"], true),
+        ("learner", vec![], false),
+        ("learner", vec!["r5"], false),
+        ("joining", vec!["r4"], false),
+        ("voter", vec!["r4"], false),
+    ] {
+        let mut history = story(rows());
+        for nth in [5, 6] {
+            answer(&mut history, nth).value["members"] = json!([[2, "voter"], [3, "voter"], [4, status]]);
+        }
+        let mut context = context();
+        context.facts.learners = learners.into_iter().map(str::to_owned).collect();
+        let check = settles(&history, &context, &told(&history).unwrap());
+        assert_eq!(check.holds(), holds, "{check:?}");
+    }
+}
