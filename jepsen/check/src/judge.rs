@@ -10,7 +10,7 @@ use crate::history::{History, Problem, Process};
 use crate::resolve::Canonical;
 use crate::verdict::{Check, Verdict};
 use crate::{dispatch, failover, journal, lease, membership, pairing, recover, registry, revocation};
-use crate::{rollout, watch};
+use crate::{rollout, takeover, watch};
 
 /// An error in the harness that prevents a verdict on a history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,6 +66,11 @@ const MODULES: &[Module] = &[
         check: |history, _| recover::check(history),
     },
     Module {
+        name: "takeover",
+        functions: takeover::FUNCTIONS,
+        check: |history, context| takeover::check(history, &context.facts.replicas),
+    },
+    Module {
         name: "lease",
         functions: &["accept", "renew", "start"],
         check: |history, context| lease::check(history, &context.facts.setting),
@@ -100,7 +105,7 @@ pub fn names() -> Vec<&'static str> {
     MODULES
         .iter()
         .map(|module| module.name)
-        .chain(["replace", "upgrade", "mix"])
+        .chain(["replace", "upgrade", "zone-loss", "spare", "mix"])
         .collect()
 }
 

@@ -32,6 +32,7 @@ pub mod schedule;
 #[cfg(test)]
 mod sketch;
 pub mod status;
+pub mod takeover;
 pub mod verdict;
 pub mod watch;
 pub mod wgl;

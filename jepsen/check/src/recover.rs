@@ -3,6 +3,7 @@
 //! | `f` | `value` |
 //! |---|---|
 //! | `add` | any; a write with a unique request id, and its log index as `rev` |
+//! | `end-access` | a revocation of [`crate::takeover`], which counts as a write too |
 //! | `survey` (nemesis) | `{"index": 90, "applied": 88}`: reported while no replica runs; a recovery follows |
 //! | `present` | `{"requests": ["01…"]}`: the writes that one replica has at the end |
 //!
@@ -16,6 +17,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::history::{History, Op};
+use crate::takeover;
 use crate::verdict::{Check, Violation};
 
 /// The names of this workload's operations.
@@ -48,7 +50,7 @@ pub fn check(history: &History) -> Vec<Check> {
     let done = |f: &'static str| ops.iter().filter(move |op| op.is_ok() && op.invoke.f == f);
     let reads: Vec<_> = done("present").map(|read| (read, requests(read))).collect();
     let mut violations = Vec::new();
-    for write in done("add") {
+    for write in done("add").chain(done(takeover::END_ACCESS)) {
         let request = write.invoke.request.as_deref().unwrap_or_default();
         let index = write.rev().unwrap_or(0);
         let round = rounds.iter_mut().find(|round| write.stop() < Some(round.event));
