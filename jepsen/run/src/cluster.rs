@@ -7,6 +7,7 @@
 mod bootstrap;
 mod existing;
 mod launch;
+mod learners;
 mod removed;
 mod status;
 mod watch;
@@ -75,6 +76,8 @@ struct Member {
     launch: Launch,
     /// True if the replica's removal was requested but its outcome is unknown. [`Cluster::settled`] finds the outcome.
     doubted: bool,
+    /// True for a spare or a standby.
+    is_learner: bool,
     /// Counts the active faults that may make the replica exit: each holds a clone in an [`Excuse`].
     excuses: Arc<()>,
 }
@@ -453,12 +456,12 @@ impl Cluster {
         Ok(replica::client(&self.operator()?, addresses)?.with_timeout(within))
     }
 
-    /// Returns a client of all members.
+    /// Returns a client of all voters.
     ///
     /// # Errors
     /// When the cluster has not been bootstrapped.
     pub fn client_of_all(&self, within: Duration) -> Result<Client> {
-        self.client(&self.replicas(), within)
+        self.client(&self.voters(), within)
     }
 
     /// Returns a client that is pinned to one replica and uses `identity`.

@@ -71,15 +71,20 @@ fn needed(asked: &[Asked], ability: Ability) -> bool {
     asked.iter().any(|asked| asked.kind.needs.contains(&ability))
 }
 
-/// Builds the requested fabric. `auto` is the kernel's bridge, unless a fault needs the TAP switch.
+/// Builds the requested fabric. `auto` is the kernel's bridge, unless a fault or the workload needs the TAP
+/// switch.
 ///
 /// # Errors
 /// [`Usage`] for an unknown fabric; otherwise when it can't be built.
-pub async fn fabric(settings: &Settings, asked: &[Asked]) -> Result<Arc<dyn Fabric>> {
+pub async fn fabric(
+    settings: &Settings,
+    asked: &[Asked],
+    workload_needs: &[Ability],
+) -> Result<Arc<dyn Fabric>> {
     let own = match settings.fabric.as_str() {
         "tap" => true,
         "bridge" => false,
-        "auto" => needed(asked, Ability::Tap),
+        "auto" => needed(asked, Ability::Tap) || workload_needs.contains(&Ability::Tap),
         other => bail!(Usage(format!("--fabric {other}: it is auto, bridge or tap"))),
     };
     Ok(if own {

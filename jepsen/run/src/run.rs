@@ -205,14 +205,14 @@ impl Run {
         }
     }
 
-    /// Picks the replica for a client's next operation: usually `last`, otherwise a random member.
+    /// Picks the replica for a client's next operation: usually `last`, otherwise a random voter.
     #[must_use]
     pub fn pick(&self, chance: &mut Chance, last: Option<u64>) -> u64 {
-        let members = self.cluster.replicas();
+        let voters = self.cluster.voters();
         match last {
-            Some(id) if members.contains(&id) && !chance.percent(10) => id,
-            _ if members.is_empty() => 1,
-            _ => *chance.one(&members),
+            Some(id) if voters.contains(&id) && !chance.percent(10) => id,
+            _ if voters.is_empty() => 1,
+            _ => *chance.one(&voters),
         }
     }
 

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use palyra_client::new_ulid;
 use palyra_proto::cluster::v1::{RemoveReplicaRequest, StatusResponse};
 use palyra_testkit::{process, retry};
+use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -41,8 +42,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Recovers a one-replica cluster from the survivor's data directory, and starts it. No replica may be running.
-    pub(crate) async fn recover(&self, survivor: u64) -> Result<()> {
+    /// Recovers a one-replica cluster from the survivor's data directory. No replica may be running. Returns the id of
+    /// the new replica, which the caller starts, and the report of `palyra cluster recover`.
+    pub(crate) async fn recover(&self, survivor: u64) -> Result<(u64, Value)> {
         let (former, id) = (self.replicas(), self.next_id());
         self.enlist(id).await?;
         for old in former {
@@ -50,12 +52,12 @@ impl Cluster {
         }
         let (replica, mut command) = (self.replica(id), self.command(&self.programs.palyra, &[]));
         command.args(["cluster", "recover"]).arg(self.folder(survivor));
-        command.args(["--yes", "--advertise-host", &replica.host]);
-        process::run(replica.add_flags(&mut command)).await?;
+        command.args(["--yes", "-o", "json", "--advertise-host", &replica.host]);
+        let report = process::run(replica.add_flags(&mut command)).await?;
         let given = self.given_id(id)?;
         ensure!(given == id, "the recovery gave r{id} the id {given}");
         self.configure(id)?;
-        self.start(id).await
+        Ok((id, serde_json::from_str(&report)?))
     }
 
     /// Joins and starts a new replica. `id` must be the next id that the cluster assigns.
@@ -184,6 +186,7 @@ impl Cluster {
             exit: None,
             launch,
             doubted: false,
+            is_learner: false,
             excuses: Arc::default(),
         };
         self.members().insert(id, member);
@@ -246,8 +249,8 @@ impl Cluster {
         crate::disk::write_durably(&replica.config_file(), &config.to_string())
     }
 
-    /// Waits until there is a leader and all members are reachable voters that have caught up with the index applied at
-    /// the start of this call.
+    /// Waits until there is a leader and all members are reachable and have caught up with the index applied at
+    /// the start of this call. The [`Cluster::learners`] must have no vote, and all others must have one.
     ///
     /// # Errors
     /// On timeout, with the unmet condition.
@@ -260,7 +263,7 @@ impl Cluster {
                 Ok(status) => {
                     self.end_doubts(&status).await?;
                     let wanted = *wanted.get_or_insert(palyra_testkit::applied(&status));
-                    match unsettled(&status, &self.replicas(), wanted) {
+                    match unsettled(&status, &self.replicas(), &self.learners(), wanted) {
                         None => return Ok(status),
                         Some(why) => why,
                     }
@@ -299,7 +302,7 @@ fn unnamed(status: &StatusResponse, members: &[u64]) -> Vec<u64> {
 }
 
 /// Returns why the cluster has not settled, or `None` if it has.
-fn unsettled(status: &StatusResponse, members: &[u64], wanted: u64) -> Option<String> {
+fn unsettled(status: &StatusResponse, members: &[u64], learners: &[u64], wanted: u64) -> Option<String> {
     if status.leader_id == 0 {
         return Some("there is no leader".to_owned());
     }
@@ -310,7 +313,8 @@ fn unsettled(status: &StatusResponse, members: &[u64], wanted: u64) -> Option<St
         if !replica.reachable {
             return Some(format!("r{id} can't be reached"));
         }
-        if replica.status != "voter" {
+        let expected = if learners.contains(id) { "learner" } else { "voter" };
+        if replica.status != expected {
             return Some(format!("r{id} is {}", replica.status));
         }
         if replica.applied_index < wanted {
@@ -367,7 +371,7 @@ mod tests {
             ..Default::default()
         };
         let says =
-            |status: &StatusResponse, members: &[u64]| unsettled(status, members, 9).unwrap_or_default();
+            |status: &StatusResponse, members: &[u64]| unsettled(status, members, &[], 9).unwrap_or_default();
         assert_eq!(says(&status, &[1, 2]), "r2 has applied 8 of 9");
         assert_eq!(says(&status, &[1]), "");
         assert_eq!(says(&status, &[3]), "r3 is no member");
@@ -379,6 +383,8 @@ mod tests {
         assert!(unnamed(&nobody_leads, &[1, 2, 3]).is_empty());
         status.replicas[1] = replica(2, "learner", 9);
         assert_eq!(says(&status, &[2]), "r2 is learner");
+        assert_eq!(unsettled(&status, &[1, 2], &[2], 9), None);
+        assert_eq!(unsettled(&status, &[1], &[1], 9).unwrap(), "r1 is voter");
         status.leader_id = 0;
         assert_eq!(says(&status, &[1]), "there is no leader");
     }

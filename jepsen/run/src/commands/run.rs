@@ -166,7 +166,7 @@ async fn whole(
         true => Programs::find(settings.old_binary.as_deref())?,
         false => programs.clone(),
     };
-    let net = network(ground, &settings, &asked).await?;
+    let net = network(ground, &settings, &asked, workload.needs()).await?;
     let record = Record::new(Clock::begin());
     let data = data_folder(medium, &folder).await?;
     let cluster = Cluster::new(Parts {
@@ -269,6 +269,9 @@ fn planned(
     };
     let asked = nemesis::parse(&asked_for(settings)?, can)?;
     check(&asked, abilities)?;
+    abilities
+        .have(workload.needs())
+        .map_err(|why| Unable(format!("{} cannot run on this machine: {why}", workload.name())))?;
     if let Some(path) = &settings.plan {
         return Ok((asked, plan::read(path)?));
     }
@@ -282,13 +285,13 @@ fn planned(
     Ok((asked, steps))
 }
 
-async fn network(ground: Ground, settings: &Settings, asked: &[Asked]) -> Result<Net> {
+async fn network(ground: Ground, settings: &Settings, asked: &[Asked], needs: &[Ability]) -> Result<Net> {
     if !ground.is_apart() {
         return Ok(Net::new(None));
     }
     // Mount a private /run for namespaces and data, so that the host's /run stays unchanged.
     crate::net::tool(&["mount", "-t", "tmpfs", "-o", "mode=755", "jepsen", "/run"], "").await?;
-    Ok(Net::new(Some(equipment::fabric(settings, asked).await?)))
+    Ok(Net::new(Some(equipment::fabric(settings, asked, needs).await?)))
 }
 
 async fn data_folder(medium: Medium, folder: &Path) -> Result<PathBuf> {
@@ -322,12 +325,8 @@ pub(crate) fn keep(
     });
     let mut facts = Facts {
         bounds: workload.bounds(),
-        replicas: run
-            .cluster
-            .replicas()
-            .into_iter()
-            .map(|id| format!("r{id}"))
-            .collect(),
+        replicas: replica_names(&run.cluster.voters()),
+        learners: replica_names(&run.cluster.learners()),
         // All replicas were restarted after the clients stopped, and they agree, so no request is in flight.
         settled: !run.cluster.is_existing() && !course.broken_off && course.diverged.is_none(),
         ..Facts::default()
@@ -348,6 +347,10 @@ pub(crate) fn keep(
         existing: None,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     }
+}
+
+fn replica_names(ids: &[u64]) -> Vec<String> {
+    ids.iter().map(|id| format!("r{id}")).collect()
 }
 
 /// Fails if the history is malformed. That is a harness bug, and no verdict can be based on it.

@@ -82,7 +82,7 @@ impl Workload for Membership {
     async fn finish(&self, run: &Arc<Run>) -> Result<()> {
         self.registers.finish(run).await?;
         let mut operator = Operator::new(run, "membership, last reads")?;
-        for id in run.cluster.replicas() {
+        for id in run.cluster.voters() {
             operator.at = id;
             members(&mut operator).await;
         }

@@ -22,7 +22,10 @@ mod registry;
 mod revocation;
 mod rollout;
 mod session;
+mod sites;
+mod takeover;
 mod watch;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,6 +36,7 @@ use async_trait::async_trait;
 
 use palyra_jepsen_check::Facts;
 
+use crate::abilities::Ability;
 use crate::run::Run;
 
 pub(crate) use registry::{WRITE_PERCENT, for_existing_cluster, node_names};
@@ -46,6 +50,11 @@ pub trait Workload: Send + Sync {
     /// Number of node machines needed (`h1`, `h2` and so on).
     fn hosts(&self) -> u64 {
         0
+    }
+
+    /// The features of the machine without which the workload cannot run.
+    fn needs(&self) -> &'static [Ability] {
+        &[]
     }
 
     /// The minimum number of clients that the workload needs.
@@ -125,6 +134,9 @@ pub fn kinds() -> Vec<Kind> {
         procedures::REPLACE,
         procedures::UPGRADE,
         recover::KIND,
+        sites::ZONE_LOSS,
+        sites::SPARE,
+        takeover::KIND,
         mix::KIND,
     ]
 }

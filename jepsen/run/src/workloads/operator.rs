@@ -173,12 +173,12 @@ impl Operator {
         }
     }
 
-    /// Records each replica's whole journal as paged `rows` operations, unless the read is deferred.
+    /// Records each voter's whole journal as paged `rows` operations, unless the read is deferred.
     pub(super) async fn rows(&mut self) -> Result<()> {
         if self.run.journal_held.load(Ordering::Relaxed) {
             return Ok(());
         }
-        for id in self.run.cluster.replicas() {
+        for id in self.run.cluster.voters() {
             self.at = id;
             self.rows_here().await?;
         }

@@ -96,7 +96,7 @@ impl Workload for Procedure {
 }
 
 /// Repeats `palyra cluster WORDS`, using the build under test, until its JSON output satisfies `wanted`.
-async fn until(run: &Run, words: &[&str], wanted: fn(&Value) -> bool) -> Result<Value> {
+pub(super) async fn until(run: &Run, words: &[&str], wanted: fn(&Value) -> bool) -> Result<Value> {
     let palyra = Programs::find(run.settings.binary.as_deref())?.palyra;
     let up: Vec<String> = run
         .cluster

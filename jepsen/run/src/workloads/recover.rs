@@ -54,7 +54,7 @@ impl Workload for Recover {
 
     async fn finish(&self, run: &Arc<Run>) -> Result<()> {
         let mut process = run.record.process();
-        for id in run.cluster.replicas() {
+        for id in run.cluster.voters() {
             let call = process.invoke("present", json!({}), Some(&format!("r{id}")), None);
             process.end(call, End::ok(json!({"requests": requests(run, id).await?})));
         }
@@ -80,7 +80,8 @@ async fn recover(run: &Run) -> Result<String> {
             "survey",
             json!({"index": index, "applied": best["applied_index"]}),
         );
-        run.cluster.recover(survivor).await?;
+        let (recovered, _) = run.cluster.recover(survivor).await?;
+        run.cluster.start(recovered).await?;
         for _ in 1..run.settings.replicas {
             run.cluster.join(run.cluster.next_id()).await?;
         }

@@ -165,7 +165,7 @@ impl Workload for Registry {
 
     async fn finish(&self, run: &Arc<Run>) -> Result<()> {
         let mut hand = self.hand(run, "last reads")?;
-        for id in run.cluster.replicas() {
+        for id in run.cluster.voters() {
             hand.at = id;
             for key in 0..self.ready()?.machines.len() {
                 hand.read(key, false).await;

@@ -294,25 +294,33 @@ async fn probe(run: &Run, process: &mut record::Process, identity: &Identity, at
     let how = if way == Transport::Quic { "quic" } else { "grpc" };
     let value = json!({"device": identity.device_id, "how": how});
     let call = process.invoke("probe", value.clone(), Some(&format!("r{at}")), None);
-    let answer = async {
-        let connection = connect(run, identity, at, way).await?;
-        let events = wire::NodeEventsRequest {
-            device_id: identity.device_id.clone(),
-            events: Some(StreamEventsRequest::default()),
-        };
-        // A QUIC call opens before the replica accepts it, so wait for the first message.
-        let first = async {
-            let mut feed = connection.events(events).await?;
-            feed.message().await
-        };
-        match timeout(SESSION_TIMEOUT, first).await {
-            Ok(Ok(Some(_))) => Ok(()),
-            Ok(Ok(None)) => Err(End::lost("the feed ended")),
-            Ok(Err(failure)) => Err(End::from(failure)),
-            Err(_) => Err(End::lost("no answer")),
-        }
+    let answer = try_certificate(run, identity, at, way).await;
+    process.end(call, answered(value, answer.err()));
+}
+
+/// Opens a new connection and the device's event feed. Returns why that failed, if it did.
+pub(super) async fn try_certificate(
+    run: &Run,
+    identity: &Identity,
+    at: u64,
+    way: Transport,
+) -> Result<(), End> {
+    let connection = connect(run, identity, at, way).await?;
+    let events = wire::NodeEventsRequest {
+        device_id: identity.device_id.clone(),
+        events: Some(StreamEventsRequest::default()),
     };
-    process.end(call, answered(value, answer.await.map_or_else(Some, |()| None)));
+    // A QUIC call opens before the replica accepts it, so wait for the first message.
+    let first = async {
+        let mut feed = connection.events(events).await?;
+        feed.message().await
+    };
+    match timeout(SESSION_TIMEOUT, first).await {
+        Ok(Ok(Some(_))) => Ok(()),
+        Ok(Ok(None)) => Err(End::lost("the feed ended")),
+        Ok(Err(failure)) => Err(End::from(failure)),
+        Err(_) => Err(End::lost("no answer")),
+    }
 }
 
 /// Builds the history record of a probe.
