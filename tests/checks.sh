@@ -48,6 +48,9 @@ check full    real-registry     real registry 25 --nemesis power,partition:leade
 check full    upgrade-from-0.3  rolling_upgrade f36e38c
 check full    real-mix          real mix 60 --nemesis kill,pause,partition:leader --rate 300
 check full    real-rollouts     real rollout 40 --nemesis kill,pause,partition:leader
+check full    real-zone-loss    real zone-loss 60 --replicas 5
+check full    real-spare        real spare 60
+check full    real-takeover     real takeover 60 --rate 60
 check full    harness-tests     harness_tests
 check full    sim-checkers      simulator_checkers
 check full    sim-mix           simulation 1..500
