@@ -79,6 +79,10 @@ impl Cluster {
 
     /// Like [`Cluster::bootstrap`], with `settings` in each replica's `palyrad.toml`.
     pub(crate) fn bootstrap_with(count: u64, settings: Settings) -> Self {
+        let pin = settings
+            .get("upgrade")
+            .and_then(|upgrade| upgrade.get("pin_feature_level")?.as_integer());
+        let level = pin.unwrap_or(FEATURE_LEVEL.into());
         let ports = Ports::for_cluster().unwrap();
         let started = palyra_testkit::Cluster::start(None, Network::Loopback(ports.base), count, settings);
         let cluster = Self(block(started).unwrap(), (ports, Deadline::start()));
@@ -88,7 +92,7 @@ impl Cluster {
                 while !client
                     .status()
                     .await
-                    .is_ok_and(|now| now.feature_level == FEATURE_LEVEL)
+                    .is_ok_and(|now| i64::from(now.feature_level) == level)
                 {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }

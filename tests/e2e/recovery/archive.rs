@@ -115,7 +115,7 @@ fn gap_damage_or_a_time_stops_the_replay_and_holds_the_cluster() {
     lab.run("operator remove meanwhile --yes")
         .exits(12, "E1404*held cluster archives nothing");
     // The only voter has the store on its own disk, so the opening cannot be confirmed.
-    let opened = lab.ok("cluster open --audit-export r1/later-audit --yes 2>error; grep E1404 error");
+    let opened = lab.ok("cluster open --audit-export r1/later-audit --yes 2>error || true; grep E1404 error");
     assert!(
         opened
             .lines()
@@ -175,7 +175,6 @@ fn directory_that_one_replica_does_not_share_confirms_nothing() {
 #[test]
 fn replay_spans_a_new_feature_level_a_rekey_and_a_root_rotation_and_needs_both_keys() {
     let mut lab = Lab::with_settings(2, "[upgrade]\npin_feature_level = 6");
-    lab.until("cluster status", |status| status["feature_level"] == 6);
     lab.sh("mkdir store; palyra backup schedule --to $PWD/store").ok();
     lab.sh("cp store/*.backup first.backup").ok();
     assert_eq!(lab.json("backup inspect first.backup")["feature_level"], 6);
@@ -184,6 +183,7 @@ fn replay_spans_a_new_feature_level_a_rekey_and_a_root_rotation_and_needs_both_k
         lab.kill(id);
         lab.start_replica(id);
     }
+    lab.until("cluster status", |status| status["feature_level"] != 6);
     archive(&lab);
     write(&lab, "eve");
     lab.ok("vault rekey begin");
