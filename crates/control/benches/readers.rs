@@ -148,6 +148,10 @@ fn calling(role: CertificateRole, name: &str) -> &'static Calling {
         while control.check_fresh().is_err() {
             tokio::task::yield_now().await;
         }
+        // The session watchdog caches the replica's kind, and signals nothing. Other tasks can outlast one pause.
+        for _ in 0..4 {
+            tokio::time::sleep(Timings::default().heartbeat_interval / 2).await;
+        }
         control
     });
     std::mem::forget((runtime, world));
