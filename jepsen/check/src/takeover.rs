@@ -176,7 +176,7 @@ mod tests {
             replicas: vec!["r5".to_owned()],
             ..Facts::default()
         };
-        crate::judge("takeover", recorder.history(), &facts).unwrap()
+        crate::judge("takeover", recorder.history(), &facts).expect("the workload has a checker")
     }
 
     #[test]
