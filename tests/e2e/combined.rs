@@ -113,7 +113,7 @@ impl Site {
         self.ok(format!("node reload {name}"));
     }
 
-    fn set_policy(&self, rules: &str) {
+    pub(crate) fn set_policy(&self, rules: &str) {
         self.ok(format!("policy set -f - --yes <<<'{rules}'"));
     }
 }

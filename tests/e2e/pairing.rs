@@ -274,7 +274,7 @@ async fn expired_and_revoked_codes_are_rejected() {
 
 /// A gRPC codec that sends raw bytes and ignores the response body.
 #[derive(Clone, Copy)]
-struct Raw;
+pub(crate) struct Raw;
 
 impl Codec for Raw {
     type Encode = Vec<u8>;

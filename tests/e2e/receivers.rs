@@ -36,14 +36,20 @@ impl Request {
 
 /// A receiver that answers with `status`, and quotes the request's path as many web frameworks do.
 #[derive(Default)]
-struct Hook {
-    url: String,
+pub(crate) struct Hook {
+    pub(crate) url: String,
     status: AtomicU16,
     requests: Mutex<Vec<Request>>,
 }
 
 impl Hook {
-    fn start() -> Arc<Hook> {
+    /// Whether the body of any request so far contains `text`.
+    pub(crate) fn has_received(&self, text: &str) -> bool {
+        let requests = self.requests.lock().unwrap();
+        requests.iter().any(|request| request.body.contains(text))
+    }
+
+    pub(crate) fn start() -> Arc<Hook> {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let hook = Arc::new(Hook {
             url: format!("http://{}/{PATH}", listener.local_addr().unwrap()),

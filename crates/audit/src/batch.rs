@@ -92,6 +92,7 @@ fn due_rows(view: &dyn Read, it: &Receiver, cluster: Id, now: u64) -> Option<Vec
         return None;
     }
     let mut rows = journal::held_after(view, it.cursor, ROWS_MAX);
+    rows.retain(|row| row.cursor().index <= it.last_index());
     let delay = if it.spec.s3.is_some() { DELAY_S3 } else { DELAY };
     let has_waited =
         |row: &Row| row.at_ms + delay <= now && !CAUSED_BY_SENDING.contains(&row.action.as_str());

@@ -117,6 +117,7 @@ async fn run(cli: Cli) -> Result {
         Command::Login(options) => login::login(&global, options).await,
         Command::Logout => login::logout(&global).await,
         Command::Whoami => nouns::operator::whoami(&global).await,
+        Command::CanI(question) => nouns::can_i::run(&global, question).await,
         Command::Version => version::version(&global).await,
         Command::Explain { code } => explain::explain(&global, &code),
         Command::Completion { shell } => complete::script(&global, shell),

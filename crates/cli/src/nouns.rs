@@ -9,6 +9,7 @@ pub(crate) mod blob;
 pub(crate) mod browser;
 pub(crate) mod bundle;
 pub(crate) mod ca;
+pub(crate) mod can_i;
 pub(crate) mod cluster;
 pub(crate) mod connection;
 pub(crate) mod console;

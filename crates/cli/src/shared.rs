@@ -22,6 +22,7 @@ pub(crate) mod preflight;
 pub(crate) mod progress;
 pub(crate) mod registry;
 pub(crate) mod reports;
+pub(crate) mod rights;
 pub(crate) mod s3;
 pub(crate) mod search;
 pub(crate) mod session;

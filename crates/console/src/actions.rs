@@ -12,12 +12,12 @@ mod targets;
 
 use palyra_proto::calls;
 use palyra_types::Id;
-use palyra_types::Role;
 use palyra_types::labels::Changes;
 
 use crate::pages;
 use crate::params::Params;
 use crate::view::{Body, Button, Field, Form, Page, Section, Span, text};
+use crate::visit::Offer;
 use crate::visit::{Failure, Result, Visit, refusal};
 use crate::words::{quoted, visible};
 use results::Then;
@@ -118,7 +118,7 @@ impl Action {
     /// Whether pages show this action. Viewers see only those that they may use. Operators see an admin's actions as
     /// disabled buttons, which name the required role.
     pub(crate) fn is_offered(&self, visit: &Visit<'_>) -> bool {
-        self.is_open(visit) && (visit.role > Role::Viewer || visit.calls.role_for(self.call) == Role::Viewer)
+        self.is_open(visit) && (!visit.is_viewer() || visit.may(self.call))
     }
 
     /// Whether the visitor's limit to teams or to work allows this action.
@@ -128,15 +128,17 @@ impl Action {
 
     /// Returns a button that opens this action's form with the given values.
     pub(crate) fn control(&self, visit: &Visit<'_>, given: &Params) -> Button {
-        let needed = visit.calls.role_for(self.call);
-        let off = match (visit.role < needed, visit.has_quorum) {
-            (true, _) => format!(
-                "requires the {} role; your role is {}",
-                needed.as_str(),
-                visit.role.as_str()
-            ),
-            (false, false) => "the cluster has no quorum".to_owned(),
-            (false, true) => String::new(),
+        let off = match visit.calls.offer(self.call) {
+            Offer::NeedsRole(needed) => {
+                format!(
+                    "requires the {} role; your role is {}",
+                    needed.as_str(),
+                    visit.role.as_str()
+                )
+            }
+            Offer::Disabled(reason) => reason,
+            Offer::Enabled | Offer::Hidden if !visit.has_quorum => "the cluster has no quorum".to_owned(),
+            Offer::Enabled | Offer::Hidden => String::new(),
         };
         let style = match (self.damage, &self.then) {
             (Damage::Some | Damage::Lasting, _) => "danger",

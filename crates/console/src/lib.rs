@@ -28,7 +28,7 @@ pub use params::Params;
 pub use render::{Fragment, SignIn};
 pub use settings::Settings;
 pub use view::Page;
-pub use visit::{Calls, Failure, Visit};
+pub use visit::{Calls, Failure, Offer, Visit};
 
 /// The static files that pages load, as (name, media type, content).
 pub const ASSETS: &[(&str, &str, &str)] = &[

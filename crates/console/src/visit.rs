@@ -18,13 +18,26 @@ pub trait Calls: Sync {
     /// Makes a call and returns the encoded response (the last message, for a stream). `request` uses HTTP query names.
     fn call<'a>(&'a self, call: &'a str, request: Params) -> BoxFuture<'a, Result<Bytes>>;
 
-    /// Returns the lowest role that may make the call.
-    fn role_for(&self, call: &str) -> Role;
+    /// How pages offer the call to the visitor. It follows from the decision that the call itself would get.
+    fn offer(&self, call: &str) -> Offer;
 
-    /// Whether the visitor's limit to teams or to work allows the call.
-    fn is_open(&self, _call: &str) -> bool {
-        true
+    /// Whether the visitor's teams and list of rights allow the call.
+    fn is_open(&self, call: &str) -> bool {
+        self.offer(call) != Offer::Hidden
     }
+}
+
+/// How pages offer a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Offer {
+    /// The visitor may make the call.
+    Enabled,
+    /// The call needs this role, which is above the visitor's.
+    NeedsRole(Role),
+    /// An option of the session forbids the call, for the reason in the text.
+    Disabled(String),
+    /// The call is outside the visitor's teams or list of rights.
+    Hidden,
 }
 
 /// The request context that is available to every page.
@@ -37,6 +50,10 @@ pub struct Visit<'a> {
     pub operator: String,
     /// The role that the session has.
     pub role: Role,
+    /// Whether the session sees what is hidden from viewers.
+    pub sees_results: bool,
+    /// Whether the session's rights also apply to what others own.
+    pub overrides_owners: bool,
     /// The teams to which the visitor is limited; empty if there is no limit.
     pub teams: Vec<String>,
     /// The browser's preferences.
@@ -77,6 +94,16 @@ impl Visit<'_> {
             return Ok(None);
         }
         self.ask(call, request).await.map(Some)
+    }
+
+    /// Whether the visitor may make the call.
+    pub(crate) fn may(&self, call: &str) -> bool {
+        self.calls.offer(call) == Offer::Enabled
+    }
+
+    /// Whether the visitor can change nothing but their own credentials. Pages then show no disabled buttons.
+    pub(crate) fn is_viewer(&self) -> bool {
+        self.role == Role::Viewer
     }
 
     /// Whether the visitor sees the whole cluster.

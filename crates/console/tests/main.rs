@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use palyra_console::{Calls, Failure, Params, Settings, Visit};
+use palyra_console::{Calls, Failure, Offer, Params, Settings, Visit};
 use palyra_types::Role;
 
 /// The response to each call. Any other call gets an empty message.
@@ -26,8 +26,8 @@ impl Calls for Api {
             .unwrap_or_default())))
     }
 
-    fn role_for(&self, _: &str) -> Role {
-        Role::Viewer
+    fn offer(&self, _: &str) -> Offer {
+        Offer::Enabled
     }
 }
 
@@ -55,6 +55,8 @@ impl Api {
             fleet: Default::default(),
             now_ms: NOW_MS,
             request_id: String::new(),
+            overrides_owners: true,
+            sees_results: true,
         };
         let view = Params::parse(query.as_bytes());
         let page = Box::pin(palyra_console::page(&visit, path, &view)).now_or_never();

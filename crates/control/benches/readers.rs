@@ -22,7 +22,7 @@ use palyra_pki::{
 };
 use palyra_replica::testing::Bus;
 use palyra_replica::{Feed, FeedItem, Replica, ReplicaConfig};
-use palyra_state::access::Role;
+use palyra_state::rights::permissions;
 use palyra_state::{Cursor, cluster, journal};
 use palyra_storage::{Batch, Disk, Engine as _, Family, MemEngine};
 use tokio::runtime::{Builder, Runtime};
@@ -170,7 +170,7 @@ fn admit_node(calling: &'static Calling) -> Caller {
 #[bench::known(calling(CertificateRole::Operator, "operator-07"))]
 fn admit_operator(calling: &'static Calling) -> Caller {
     let Calling { control, peer } = black_box(calling);
-    control.admit_operator(peer, Role::Operator).unwrap()
+    control.admit_operator(peer, permissions::JOBS).unwrap()
 }
 
 library_benchmark_group!(

@@ -4,12 +4,14 @@
 //! without a quorum), `stream` (server streaming) or `duplex` (bidirectional streaming). Every route authenticates and
 //! authorises the caller before it looks at the request.
 
+mod check_rights;
 mod dry_run;
 
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use palyra_state::access::Role;
+use palyra_state::rights::{areas, permissions};
 use prost::Message;
 
 pub use crate::base::caller::{Access, ForTeams};
@@ -88,7 +90,7 @@ macro_rules! route {
     (local, $router:ident, $path:expr, $access:expr, $effect:literal, $method:ident, $request:ty, $response:ty) => {{
         fn handler(control: Control, origin: Origin, request: $request) -> Pending<$response> {
             Box::pin(async move {
-                const { assert!(matches!($access.role, Role::Viewer)) };
+                const { assert!(matches!($access.permission.role(), Role::Viewer)) };
                 let (own, caller) =
                     control.noted(&origin, $path, control.admit_local_call(&origin.peer, $access))?;
                 let reply = own.$method(&origin.peer, request).await?;
@@ -127,37 +129,47 @@ macro_rules! route {
 }
 
 macro_rules! access {
-    ($role:ident $teams:ident $devices:literal) => {
-        (Access {
-            role: Role::$role,
-            teams: ForTeams::$teams,
-            of_devices: $devices,
+    ($permission:tt $teams:ident) => {
+        (const {
+            #[allow(unused_parens, reason = "they make the expression one token of the table")]
+            let permission = $permission;
+            Access {
+                permission,
+                teams: ForTeams::$teams,
+            }
         })
     };
 }
 
 macro_rules! calls {
     ($(
-        $path:literal $role:ident $teams:ident $devices:literal $effect:literal $kind:ident
+        $path:literal $permission:tt $teams:ident $effect:literal $kind:ident
         $method:ident ($request:ty) -> $response:ty;
     )*) => {
         /// The path of each call, and the lowest role that may make it.
-        pub const ALL: &[(&str, Role)] = &[$(($path, Role::$role),)*];
+        pub const ALL: &[(&str, Role)] = &[$(($path, $permission.role()),)*];
 
         /// The path of each call, and who may make it.
-        pub const ACCESS: &[(&str, Access)] = &[$(($path, access!($role $teams $devices)),)*];
+        pub const ACCESS: &[(&str, Access)] = &[$(($path, access!($permission $teams)),)*];
 
         /// The path of each call, and what it starts, changes or reveals.
         pub const EFFECTS: &[(&str, &str)] = &[$(($path, $effect),)*];
 
         /// Registers every operator call with a transport.
         pub fn route(router: &mut impl Router) {
-            $(route!($kind, router, $path, access!($role $teams $devices), $effect, $method, $request, $response);)*
+            $(route!($kind, router, $path, access!($permission $teams), $effect, $method, $request, $response);)*
         }
     };
 }
 
 palyra_proto::with_routes!(calls);
+
+/// Returns the gRPC path of a call, and who may make it. The call is named by that path, or as `Service/Method`.
+#[must_use]
+pub fn row(name: &str) -> Option<(&'static str, Access)> {
+    let is_named = |path: &str| path == name || path.rsplit('.').next() == Some(name);
+    ACCESS.iter().copied().find(|(path, _)| is_named(path))
+}
 
 /// Registers the egress calls of proxies and workers with a transport. These callers authenticate as nodes.
 pub fn route_proxies(router: &mut impl Router) {

@@ -35,15 +35,19 @@ pub(crate) mod identity {
     pub(crate) mod access;
     pub(crate) mod admit;
     pub(crate) mod ca;
+    pub(crate) mod can_i;
     pub(crate) mod certificates;
     pub(crate) mod console;
     pub(crate) mod devices;
     pub(crate) mod pairing;
     pub(crate) mod readmit;
+    mod removal;
     pub(crate) mod revocation;
     pub(crate) mod sign_in;
     mod teams;
+    pub(crate) mod terms;
     pub(crate) mod tokens;
+    mod usage;
 }
 
 /// Connected nodes: registration, sessions and liveness.

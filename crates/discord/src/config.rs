@@ -268,7 +268,7 @@ impl People {
         }
         let token = Token::parse(&text).map_err(|error| {
             let next = format!(
-                "palyra token create discord --role operator -o name > {}",
+                "palyra token create discord --allow read,results,jobs,runs,models,approve -o name > {}",
                 file.display()
             );
             Error::local(

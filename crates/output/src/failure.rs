@@ -93,6 +93,14 @@ impl Failure {
         matches!(self, Failure::Report(report) if report.retryable)
     }
 
+    /// The error's code, or an empty string if it has none.
+    pub fn code(&self) -> &str {
+        match self {
+            Failure::Report(report) => &report.code,
+            Failure::Silent(_) => "",
+        }
+    }
+
     /// The error's one-line message.
     pub fn words(&self) -> &str {
         match self {

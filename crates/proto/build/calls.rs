@@ -25,7 +25,6 @@ struct Options<'a> {
     overwrite_read: bool,
     wait_seconds: u64,
     teams: Option<&'a str>,
-    devices: bool,
     ends_access: bool,
 }
 
@@ -39,7 +38,7 @@ pub(crate) fn generate(table: &str, pool: &DescriptorPool) -> Result<String, Str
             [] => {}
             [first, ..] if first.starts_with('#') => {}
             [name] => service = Some(pool.get_service_by_name(name).ok_or(invalid("unknown service"))?),
-            [name, role, effect, handler, options @ ..] => {
+            [name, right, effect, handler, options @ ..] => {
                 let mut rpcs = service.iter().flat_map(|service| service.methods());
                 let rpc = rpcs.find(|rpc| rpc.name() == *name);
                 let rpc = rpc.ok_or(invalid("the service has no such RPC"))?;
@@ -50,9 +49,9 @@ pub(crate) fn generate(table: &str, pool: &DescriptorPool) -> Result<String, Str
                     None => ["changes", "stops"].contains(effect),
                 };
                 is_valid.then_some(()).ok_or(invalid("invalid effect"))?;
-                output.add(&rpc, (role, effect), handler, &options);
+                output.add(&rpc, (right, effect), handler, &options);
             }
-            _ => return Err(invalid("expected an RPC, a role, an effect and a handler")),
+            _ => return Err(invalid("expected an RPC, a right, an effect and a handler")),
         }
     }
     let client = format!(
@@ -74,7 +73,6 @@ fn parse_options<'a>(words: &[&'a str]) -> Option<Options<'a>> {
             ("local", "") => options.local = true,
             ("teams", "view") => options.teams = Some("View"),
             ("teams", "own") => options.teams = Some("Own"),
-            ("devices", "") => options.devices = true,
             ("ends-access", "") => options.ends_access = true,
             ("manual", "") => options.manual = true,
             ("client", name) => options.client = Some(name),
@@ -91,7 +89,7 @@ impl Output {
     fn add(
         &mut self,
         rpc: &MethodDescriptor,
-        (role, effect): (&str, &str),
+        (right, effect): (&str, &str),
         handler: &str,
         options: &Options,
     ) {
@@ -102,10 +100,11 @@ impl Output {
             (false, false) if options.local => "local",
             (false, false) => "unary",
         };
-        let (teams, devices) = (options.teams.unwrap_or("Closed"), options.devices);
+        let teams = options.teams.unwrap_or("Closed");
+        let permission = permission(right);
         let (request, response) = (rust_type(&rpc.input()), rust_type(&rpc.output()));
         self.routes += &format!(
-            "{path:?} {role} {teams} {devices} {effect:?} {kind} {handler} ($crate::{request}) -> $crate::{response};\n"
+            "{path:?} ({permission}) {teams} {effect:?} {kind} {handler} ($crate::{request}) -> $crate::{response};\n"
         );
         if rpc.is_server_streaming() {
             return;
@@ -143,6 +142,21 @@ impl Output {
         } else {
             self.methods += &method;
         }
+    }
+}
+
+/// Returns the Rust expression for a row's right. It names the constants of `palyra_types::rights`, so an unknown right
+/// does not compile.
+fn permission(text: &str) -> String {
+    if let Some(rest) = text.strip_suffix("+approve") {
+        return format!("{}.and_approve()", permission(rest));
+    }
+    if let Some((first, rest)) = text.split_once('|') {
+        return format!("{}.or({})", permission(first), permission(rest));
+    }
+    match text.split_once('=') {
+        Some((right, area)) => format!("{}.on(areas::{})", permission(right), area.to_uppercase()),
+        None => format!("permissions::{}", text.to_uppercase()),
     }
 }
 

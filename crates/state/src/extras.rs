@@ -18,6 +18,7 @@ use crate::journal::Class;
 use crate::journal::audience::Audience;
 use crate::read::Read;
 use crate::reject::{Refusal, Reject};
+use crate::rights::{Candidate, Kind, Objects};
 use crate::teams::Teams;
 use crate::txn::Txn;
 
@@ -36,6 +37,7 @@ pub(crate) const EXTRAS: &[Extra] = &[
     crate::deployments::hooks::EXTRA,
     crate::blobs::hooks::EXTRA,
     crate::teams::hooks::EXTRA,
+    crate::rights::hooks::EXTRA,
 ];
 
 /// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
@@ -48,8 +50,60 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
 }
 
 /// Stops a record of one of these features whose operator has lost the right to it, and returns its description.
-pub(crate) fn stop(txn: &mut Txn<'_>, kind: crate::rights::Kind, id: &str, reason: &str) -> Option<String> {
-    (kind == crate::rights::Kind::Receiver).then(|| notify::suspend(txn, id, reason))?
+pub(crate) fn stop(txn: &mut Txn<'_>, kind: Kind, id: &str, reason: &str) -> Option<String> {
+    (kind == Kind::Receiver).then(|| notify::suspend(txn, id, reason))?
+}
+
+/// Checks the objects of a command of one of these features, for a credential with a list of rights.
+pub(crate) fn check_objects(objects: Objects<'_>, command: &crate::Command) -> Result<(), Reject> {
+    match command {
+        crate::Command::Schedules(schedules::Command { action: Some(action) }) => {
+            schedules::objects::check_command(objects, action)
+        }
+        crate::Command::Tasks(command) => match &command.action {
+            Some(tasks::Action::Start(start)) => schedules::objects::check_task(objects, &start.spec),
+            Some(tasks::Action::Cancel(cancel)) => {
+                check_record_objects(objects, Kind::Task, &cancel.task_id.to_string())
+            }
+            _ => Ok(()),
+        },
+        _ => Ok(()),
+    }
+}
+
+/// Like [`check_objects`], for an open task, schedule or occurrence.
+pub(crate) fn check_record_objects(objects: Objects<'_>, kind: Kind, id: &str) -> Result<(), Reject> {
+    if kind == Kind::Task {
+        let spec = tasks::spec(objects.r, crate::Id::parse(id).unwrap_or_default());
+        return schedules::objects::check_task(objects, &spec);
+    }
+    let name = id.split_once('@').map_or(id, |(name, _)| name);
+    schedules::objects::check_stored(objects, name)
+}
+
+/// Describes a schedule or a receiver that could be transferred.
+pub(crate) fn transfer_candidate(r: &dyn Read, kind: Kind, name: &str) -> Option<Candidate> {
+    if kind == Kind::Receiver {
+        return notify::receiver(r, name).map(|receiver| Candidate {
+            detail: receiver.spec.address,
+            set_at: receiver.set_at,
+        });
+    }
+    schedules::schedule(r, name).map(|schedule| Candidate {
+        detail: schedule
+            .approval_id
+            .map(|_| "a new owner needs a new approval".to_owned())
+            .unwrap_or_default(),
+        set_at: schedule.set_at,
+    })
+}
+
+/// Makes another operator the owner of a schedule or a receiver.
+pub(crate) fn hand_over(txn: &mut Txn<'_>, kind: Kind, name: &str, owner: &str) -> Result<(), Reject> {
+    if kind == Kind::Receiver {
+        return notify::hand_over(txn, name, owner);
+    }
+    schedules::hand_over(txn, name, owner)
 }
 
 /// Checks a command of a caller with the teams `own`; `None` if it is not for such callers.
@@ -60,6 +114,8 @@ pub(crate) fn judge_for_teams(
 ) -> Option<Result<(), Reject>> {
     match command {
         crate::Command::Schedules(it) => schedules::teams::judge(r, own, it.action.as_ref()?),
+        // Each step passes the gate with its own command.
+        crate::Command::Config(_) => crate::cluster::has(r, crate::Feature::NamedRights).then_some(Ok(())),
         _ => None,
     }
 }

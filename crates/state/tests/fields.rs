@@ -151,6 +151,7 @@ const PEOPLE: &[Field] = &[
             root(access::RemoveOperator {
                 name: "alice".to_owned(),
                 reason: text(size),
+                transfer: None,
             })
         },
     ),

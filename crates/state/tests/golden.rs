@@ -411,6 +411,7 @@ fn cluster_commands(world: &mut World) -> Vec<Command> {
         access::RemoveOperator {
             name: text("alice"),
             reason: text("left"),
+            transfer: None,
         }
         .into(),
         access::SetRole {

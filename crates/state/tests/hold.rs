@@ -20,6 +20,7 @@ fn removal(name: &str) -> RemoveOperator {
     RemoveOperator {
         name: name.to_owned(),
         reason: String::new(),
+        transfer: None,
     }
 }
 

@@ -133,6 +133,9 @@ features! {
     SpareAuthorities = 7,
     /// Nodes with a failing or stopped bundle are indexed and journaled, and a result may have a service's output.
     BundleHealth = 7,
+    /// Credentials may have a list of rights, and operators may expire, be a service, or hand over their automation.
+    /// Approvals and devices record the credential, and taking a secret from a machine needs the right to give it.
+    NamedRights = 7,
     /// A restored cluster can be held until its new admin opens it.
     Hold = 7,
     /// A backup schedule may archive the log and copy blobs.

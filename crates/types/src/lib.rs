@@ -21,6 +21,7 @@ pub mod names;
 mod quote;
 mod rate;
 mod report;
+pub mod rights;
 mod role;
 pub mod schemas;
 mod version;

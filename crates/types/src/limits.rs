@@ -167,6 +167,26 @@ pub const FORGOTTEN: usize = 100_000;
 /// The maximum number of API tokens per operator, and separately of browser sessions. From feature level 5, those that
 /// the operator's tokens create have a second quota of this size.
 pub const TOKENS: usize = 100;
+/// The maximum size of a list of rights, so that a journal row can hold it.
+pub const ALLOW_LIST_BYTES: usize = DETAIL_VALUE;
+/// The rights that a token uses are recorded only if it lives longer than this, which is the default lifetime.
+pub const BRIEF_TOKEN_TTL: u64 = HOUR;
+/// How far ahead an operator's expiry may be.
+pub const OPERATOR_EXPIRY_MAX: u64 = 3_660 * DAY;
+/// How long before an operator's expiry the cluster warns.
+pub const OPERATOR_EXPIRY_NOTICE: u64 = 7 * DAY;
+/// The maximum number of claims to which a pipeline is bound.
+pub const PIPELINE_CLAIMS: usize = 16;
+/// The maximum size of the CA certificates of a pipeline's issuer. Every call of the pipeline reads them.
+pub const ISSUER_CA_BYTES: usize = 8 * 1024;
+/// The default lifetime of a pipeline's token.
+pub const PIPELINE_TOKEN_TTL: u64 = 15 * MINUTE;
+/// The maximum lifetime of a pipeline's token: longer than hosted runners let a job run.
+pub const PIPELINE_TOKEN_TTL_MAX: u64 = 12 * HOUR;
+/// The maximum remaining validity of an ID token, which is how long the cluster must remember that it was used.
+pub const ID_TOKEN_VALIDITY_MAX: u64 = DAY;
+/// The maximum number of used ID tokens of one pipeline that are still valid.
+pub const ID_TOKENS: usize = 1_000;
 /// The maximum length of a chain of tokens and sessions, which is the most that one operator can have in total.
 pub const TOKEN_CHAIN: usize = 4 * TOKENS;
 /// The minimum lifetime of a token.

@@ -1,4 +1,4 @@
-//! [`Role`]: what an operator may do.
+//! [`Role`]: a fixed set of [rights](crate::rights).
 
 use crate::named;
 

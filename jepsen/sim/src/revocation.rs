@@ -19,7 +19,7 @@ use palyra_jepsen_check::history::Answer as Told;
 use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
 use palyra_proto::node::v1::RevokeDeviceRequest;
-use palyra_state::access::Role;
+use palyra_state::rights::permissions;
 use palyra_state::{Code, Id, Reply};
 use serde_json::{Value, json};
 
@@ -269,7 +269,7 @@ async fn revoke_anyhow(cluster: &Cluster, device: Id) -> Option<bool> {
     let wait = chance::between(1, 8_000);
     let at = cluster.any_member();
     let asked = cluster.call(at, move |control| async move {
-        let caller = control.admit_operator(&operator, Role::Operator)?;
+        let caller = control.admit_operator(&operator, permissions::JOBS)?;
         let request = RevokeDeviceRequest {
             device_id: device.to_string(),
             reason: "lost".to_owned(),

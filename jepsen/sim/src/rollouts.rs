@@ -15,8 +15,8 @@ use palyra_jepsen_check::rollout::{self as shared, Dice, Spec, Target};
 use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
 use palyra_proto::rollout::v1 as wire;
-use palyra_state::access::Role;
 use palyra_state::nodes::{Capability, Effect, Register};
+use palyra_state::rights::permissions;
 use palyra_state::{Actor, Id, cluster::RaiseFeatureLevel, limits};
 use serde_json::Value;
 use tokio::task::spawn_local;
@@ -188,7 +188,7 @@ async fn operate(cluster: Rc<Cluster>, mut operator: Operator) {
 }
 
 async fn send(control: Control, peer: PeerIdentity, call: Call) -> Result<Response, Error> {
-    let caller = control.admit_operator(&peer, Role::Operator)?;
+    let caller = control.admit_operator(&peer, permissions::JOBS)?;
     let (rollout, request_id) = (call.rollout, call.id.unwrap_or_default());
     match call.request {
         Request::Start(spec) => {

@@ -12,7 +12,7 @@ const CHECK: &str =
 
 impl Site {
     /// A site with these versions of `app`.
-    fn with_app(count: usize, versions: &[&str]) -> Site {
+    pub(crate) fn with_app(count: usize, versions: &[&str]) -> Site {
         let mut site = Site::new(0);
         site.retry("approval policy set --rollouts-above off");
         (1..=count).for_each(|number| site.add(&format!("n{number}")));
@@ -34,7 +34,7 @@ impl Site {
     }
 
     #[track_caller]
-    fn shows(&self, name: &str, text: &str) {
+    pub(crate) fn shows(&self, name: &str, text: &str) {
         self.repeat(format!("node invoke {name} app.show"), |it| it.has(text));
     }
 

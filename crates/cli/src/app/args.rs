@@ -44,6 +44,7 @@ const GROUPS: &[(&str, &[&str])] = &[(
         "context",
         "config",
         "whoami",
+        "can-i",
         "version",
         "explain",
         "options",
@@ -86,6 +87,12 @@ pub(crate) enum Command {
     /// Show the operator name and role that you are signed in with
     #[command(after_help = "Example:\n  palyra whoami")]
     Whoami,
+    /// Say whether you, or another credential, may do something, and which step refuses it
+    #[command(
+        after_help = "Example:\n  palyra can-i --list\n  palyra can-i deploy shop --as admin/ci --node till-1\n\n\
+        The exit code is 0 if the answer is yes or needs an approval, and that of a denied command otherwise."
+    )]
+    CanI(crate::nouns::can_i::CanI),
     /// Show the versions of this program and of the replicas
     #[command(after_help = "Example:\n  palyra version -o json")]
     Version,

@@ -19,6 +19,7 @@ use crate::shared::output::table::{Field, column, text, wide};
 use crate::shared::output::time::Moment;
 use crate::shared::pages::Limit;
 use crate::shared::progress::size;
+use crate::shared::rights::credential;
 
 /// The subcommands of `palyra bundle`.
 #[derive(Debug, Subcommand)]
@@ -154,7 +155,7 @@ fn facts(it: &BundleInfo) -> Vec<(&'static str, String)> {
 fn pushed(it: &BundleInfo, now: u64) -> String {
     match it.pushed_by.as_str() {
         "" => "not in the cluster".to_owned(),
-        name => Moment(it.pushed_at_ms).by(name, now),
+        name => Moment(it.pushed_at_ms).by(&credential(name, &it.pushed_by_token), now),
     }
 }
 

@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use clap::{Args, ValueEnum};
 use palyra_client::{Client, wall_ms};
+use palyra_proto::access::v1::{ListTokensRequest, TokenInfo};
 use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 use palyra_proto::debug::v1::{InspectReplicasRequest, ReplicaReport, Vitals};
 use serde::Serialize;
@@ -90,6 +91,8 @@ pub(crate) struct Facts {
     ca_warnings: Option<Vec<String>>,
     /// The cluster's last remaining admin, if that admin's certificate expires soon.
     last_admin: Option<ActiveAdmin>,
+    /// The tokens that the caller may see, or `None` if they could not be listed.
+    tokens: Option<Vec<TokenInfo>>,
 }
 
 impl Facts {
@@ -111,7 +114,10 @@ impl Facts {
             ..Facts::default()
         };
         if facts.has_quorum() {
-            let (ca, last_admin) = tokio::join!(client.ca_status(1), admins::ending(client.clone()));
+            let tokens = client.list_tokens(ListTokensRequest::default());
+            let (ca, last_admin, tokens) =
+                tokio::join!(client.ca_status(1), admins::ending(client.clone()), tokens);
+            facts.tokens = tokens.ok().map(|answer| answer.tokens);
             (facts.ca_warnings, facts.last_admin) = (ca.ok().map(|ca| ca.warnings), last_admin);
         }
         Ok(facts)

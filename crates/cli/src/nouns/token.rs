@@ -14,7 +14,7 @@ use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, text, wide, yes_no};
 use crate::shared::output::time::{Moment, millis, parse_limit};
 use crate::shared::output::{Format, Record, Source, view};
-use crate::shared::{features, teams};
+use crate::shared::{features, rights, teams};
 
 /// The subcommands of `palyra token`.
 #[derive(Debug, Subcommand)]
@@ -23,7 +23,7 @@ pub(crate) enum Verb {
     #[command(
         visible_alias = "add",
         after_help = "Example:\n  palyra token create --name ci --role viewer --ttl 12h\n  \
-                      palyra token create agent --role operator --no-approve\n  \
+                      palyra token create ci --allow read,push=shop,deploy=shop\n  \
                       export PALYRA_TOKEN=$(palyra token create ci --role viewer -o name)"
     )]
     Create(Create),
@@ -65,9 +65,11 @@ pub(crate) struct Create {
     /// The token's name, as an alternative to the positional argument
     #[arg(long = "name", value_name = "NAME", conflicts_with = "name")]
     named: Option<String>,
-    /// The token's role. It cannot exceed your own
-    #[arg(long, value_enum, ignore_case = true, default_value = "viewer")]
-    role: Role,
+    #[command(flatten)]
+    rights: rights::Allow,
+    /// The token's role. It cannot exceed your own. Default: viewer, or the lowest role that can use --allow
+    #[arg(long, value_enum, ignore_case = true)]
+    role: Option<Role>,
     /// The token's lifetime, at most one year
     #[arg(long, value_parser = parse_limit, value_name = "DURATION", default_value = "1h")]
     ttl: Duration,
@@ -94,7 +96,8 @@ impl Create {
             shared_ownership: self.shared_ownership,
             request_id: global.request_id(),
             name: self.name.clone().or(self.named.clone()).unwrap_or_default(),
-            role: self.role.to_string(),
+            role: self.role.map(|role| role.to_string()).unwrap_or_default(),
+            allow: self.rights.allow.clone(),
             issue_credentials: self.issue_credentials,
             no_approve: self.no_approve,
             ttl_ms: millis(self.ttl),
@@ -114,6 +117,7 @@ impl Create {
         if self.shared_ownership {
             features::require(client, Feature::SharedOwnership, "--shared-ownership").await?;
         }
+        rights::require(client, self.rights.is_given(), "--allow").await?;
         teams::require(client, self.restriction.is_given()).await
     }
 }
@@ -145,10 +149,14 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 // After a failover, an older replica ignored `--no-approve`. Do not print the secret of that token.
                 return Err(features::too_old(Feature::BoundApprovals, "--no-approve"));
             }
+            if create.rights.is_given() && view.allow.is_empty() {
+                return Err(features::too_old(Feature::NamedRights, "--allow"));
+            }
             let [limit, work_only] = teams::facts(&view.teams, view.work_only);
             let facts = [
                 ("token", answer.secret.clone()),
                 ("role", view.role.clone()),
+                rights::fact(&view.allow),
                 limit,
                 work_only,
                 ("approves", view.approves()),
@@ -252,12 +260,19 @@ view! {
         teams: Vec<String>,
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         work_only: bool,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        allow: Vec<String>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        used_rights: Vec<String>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        unused_rights: Vec<String>,
     }
 }
 
 impl TokenView {
     fn approves(&self) -> String {
-        if self.no_approve || self.role == "viewer" {
+        let is_listed = self.allow.is_empty() || self.allow.iter().any(|right| right == "approve");
+        if self.no_approve || self.role == "viewer" || !is_listed {
             "no"
         } else {
             "yes"
@@ -273,12 +288,14 @@ impl TokenView {
             ("token", self.name.clone()),
             ("operator", self.operator.clone()),
             ("role", self.role.clone()),
+            rights::fact(&self.allow),
             limit,
             work_only,
             ("approves", self.approves()),
             ("created", self.created_at.to_text(now)),
             ("expires", self.expires_at.to_text(now)),
             ("last used", self.last_used_at.to_text(now)),
+            ("has used", self.used_rights.join(", ")),
             ("issues credentials", yes_no(self.issue_credentials)),
             ("connects to ports", yes_no(self.connect)),
             ("shared ownership", yes_no(self.shared_ownership)),
@@ -297,7 +314,7 @@ impl Record for TokenView {
         column("APPROVES").cell(|row, _| row.approves()),
         text("LIMITED TO")
             .if_filled()
-            .cell(|row, _| teams::cell(&row.teams, row.work_only)),
+            .cell(|row, _| rights::cell(&row.teams, row.work_only, &row.allow)),
         wide("CONNECTS").cell(|row, _| yes_no(row.connect)),
     ];
 

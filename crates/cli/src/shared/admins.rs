@@ -22,11 +22,13 @@ pub(crate) struct ActiveAdmin {
     pub(crate) not_after: u64,
 }
 
-/// Lists the active admins that have a valid certificate, each with the certificate that expires last.
+/// Lists the active admins that have every right, no end date and a valid certificate, each with the certificate that
+/// expires last.
 fn able(operators: &[OperatorInfo], now: u64) -> Vec<ActiveAdmin> {
     let admins = operators
         .iter()
-        .filter(|one| one.role == "admin" && one.status == "active");
+        .filter(|one| one.role == "admin" && one.status == "active")
+        .filter(|one| one.allow.is_empty() && one.expires_at_ms == 0);
     admins
         .filter_map(|admin| {
             let certificates = admin.certificates.iter();

@@ -28,8 +28,10 @@ use crate::shared::signals::until_hangup;
 
 /// The error code for a certificate that a renewal has replaced.
 pub(crate) const SUPERSEDED: &str = "E0312";
-/// The error codes with which a policy refuses a valid credential.
-const DENIED: [&str; 3] = ["E0220", "E3000", "E3002"];
+/// The error codes with which a valid credential is refused.
+const DENIED: [&str; 4] = ["E0220", "E3000", "E3002", RIGHT_MISSING];
+/// The error code for a right that the credential's list lacks.
+const RIGHT_MISSING: &str = "E3200";
 /// The exit codes for a credential that is refused, for a stream that is cut, and after SIGHUP.
 const AUTH: u8 = 3;
 const UNREACHABLE: u8 = 4;
@@ -156,6 +158,9 @@ impl Dialer {
                 .iter()
                 .find(|it| it.0 == reason)
                 .map_or(reason, |it| it.1.to_owned()),
+            Ok(Err(refused)) if refused.code() == RIGHT_MISSING => {
+                "this token cannot read the reason".to_owned()
+            }
             Ok(Err(refused)) if refused.exit_code() == AUTH => refused.words().to_owned(),
             _ => "its replica or the network has failed".to_owned(),
         };

@@ -1,11 +1,74 @@
 //! The output of a removal or revocation, with the work that it stopped.
 
+use palyra_client::wall_ms;
 use palyra_proto::access::v1::StoppedRecord;
 use palyra_proto::common::v1::WriteInfo;
 use serde_json::json;
 
 use crate::shared::failure::Result;
+use crate::shared::output::time::Moment;
 use crate::shared::output::{Out, note};
+
+/// What a command has stopped and transferred, or would.
+pub(crate) struct Report<'a> {
+    /// The first line, such as `("removed", "anna")`.
+    pub(crate) fact: (&'a str, &'a str),
+    pub(crate) stopped: &'a [StoppedRecord],
+    /// `None` below feature level 5.
+    pub(crate) stopped_count: Option<u32>,
+    /// The new owner, the transferred records, and their number including unlisted ones.
+    pub(crate) transfer: Option<(&'a str, &'a [StoppedRecord], u32)>,
+    pub(crate) is_dry_run: bool,
+}
+
+impl Report<'_> {
+    pub(crate) fn print(&self, out: Out, write: Option<WriteInfo>) -> Result {
+        let (label, name) = self.fact;
+        let mut view = json!({ label: name });
+        let mut facts = vec![(label, name.to_owned())];
+        if self.is_dry_run {
+            view["dry_run"] = true.into();
+            facts.insert(
+                0,
+                ("dry run", "nothing has changed; this would happen".to_owned()),
+            );
+        }
+        if let Some((owner, records, count)) = self.transfer {
+            view["transferred_to"] = owner.into();
+            view["transferred"] = records.iter().map(json).collect();
+            view["transferred_count"] = count.into();
+            facts.push(("new owner", owner.to_owned()));
+            facts.extend(lines("transferred", records, count));
+        }
+        match self.stopped_count {
+            Some(count) => {
+                view["stopped"] = self.stopped.iter().map(json).collect();
+                view["stopped_count"] = count.into();
+                facts.extend(lines("stopped", self.stopped, count));
+            }
+            None => note(
+                "warning: the cluster is below feature level 5, so queued work and join tokens were not stopped; \
+                 see palyra cluster upgrade status",
+            ),
+        }
+        out.one(&view, write.into(), &facts)
+    }
+}
+
+/// One labelled line for each record, and one under `label` if there are none or more.
+fn lines<'a>(label: &'a str, records: &'a [StoppedRecord], count: u32) -> Vec<(&'a str, String)> {
+    let mut lines = Vec::from_iter(
+        records
+            .iter()
+            .map(|record| (record.outcome.as_str(), line(record))),
+    );
+    match (count as usize).saturating_sub(records.len()) {
+        0 if count == 0 => lines.push((label, "nothing".to_owned())),
+        0 => {}
+        more => lines.push((label, format!("{more} more; the journal lists them all"))),
+    }
+    lines
+}
 
 /// Prints `fact`, such as `("removed", "anna")`, and one line for each stopped record.
 pub(crate) fn print(
@@ -13,36 +76,36 @@ pub(crate) fn print(
     fact: (&str, &str),
     write: Option<WriteInfo>,
     stopped: &[StoppedRecord],
-    count: Option<u32>,
+    stopped_count: Option<u32>,
 ) -> Result {
-    let mut view = json!({ fact.0: fact.1 });
-    let mut facts = vec![(fact.0, fact.1.to_owned())];
-    let Some(count) = count else {
-        note(
-            "warning: the cluster is below feature level 5, so queued work and join tokens were not stopped; \
-             see palyra cluster upgrade status",
-        );
-        return out.one(&view, write.into(), &facts);
+    let report = Report {
+        fact,
+        stopped,
+        stopped_count,
+        transfer: None,
+        is_dry_run: false,
     };
-    view["stopped"] = stopped.iter().map(json).collect();
-    view["stopped_count"] = count.into();
-    facts.extend(stopped.iter().map(|one| (one.outcome.as_str(), line(one))));
-    match (count as usize).saturating_sub(stopped.len()) {
-        0 if count == 0 => facts.push(("stopped", "nothing".to_owned())),
-        0 => {}
-        more => facts.push(("stopped", format!("{more} more; the journal lists them all"))),
-    }
-    out.one(&view, write.into(), &facts)
+    report.print(out, write)
 }
 
 pub(crate) fn json(one: &StoppedRecord) -> serde_json::Value {
-    json!({ "kind": one.kind, "id": one.id, "outcome": one.outcome, "detail": one.detail })
+    let mut view = json!({ "kind": one.kind, "id": one.id, "outcome": one.outcome, "detail": one.detail });
+    if one.changed_at_ms != 0 {
+        view["changed_at"] = json!(Moment(one.changed_at_ms));
+    }
+    view
 }
 
 pub(crate) fn line(record: &StoppedRecord) -> String {
-    let name = format!("{} {}", record.kind.replace('_', " "), record.id);
-    match record.detail.as_str() {
-        "" => name,
-        detail => format!("{name} ({detail})"),
+    let mut text = format!("{} {}", record.kind.replace('_', " "), record.id);
+    if !record.detail.is_empty() {
+        text += &format!(" ({})", record.detail);
     }
+    if record.changed_at_ms != 0 {
+        text += &format!(
+            ", last changed {}",
+            Moment(record.changed_at_ms).to_text(wall_ms())
+        );
+    }
+    text
 }

@@ -276,6 +276,27 @@ impl AccessService for Service {
         Err(Status::unimplemented("not in this test"))
     }
 
+    async fn check_rights(
+        &self,
+        _: Request<access::CheckRightsRequest>,
+    ) -> Result<Response<access::CheckRightsResponse>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
+    async fn preview_removal(
+        &self,
+        _: Request<access::PreviewRemovalRequest>,
+    ) -> Result<Response<access::RemoveOperatorResponse>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
+    async fn transfer_automation(
+        &self,
+        _: Request<access::TransferAutomationRequest>,
+    ) -> Result<Response<access::TransferAutomationResponse>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
     async fn list_teams(
         &self,
         _: Request<access::ListTeamsRequest>,

@@ -1,6 +1,5 @@
 //! The backups page: the schedule, the newest backup, the last failure, and the history from the journal.
 
-use palyra_proto::access::v1::WhoAmIResponse;
 use palyra_proto::backup::v1::{BackupSchedule, BackupStatus, GetBackupsResponse};
 use palyra_proto::journal::v1::ListRowsResponse;
 
@@ -21,22 +20,15 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         newest(&status).half(),
         past(&rows, view),
     ]);
-    let own = (visit.get::<WhoAmIResponse>("AccessService/WhoAmI").await?.session).unwrap_or_default();
-    // A backup holds every credential of the cluster, so its target is guarded like issuing one.
-    let guarded = |button: Span| {
-        button.off_if(
-            !own.issue_credentials,
-            "sign in with: palyra console --issue-credentials",
-        )
-    };
     let it = status.schedule.as_ref();
     let head = vec![
         Span::State("bad", "failing".to_owned())
             .when(!status.failure.is_empty() || archive_problem(&status).is_some()),
         // The console never accepts the keys of a bucket, and its form would turn the archive off.
-        guarded(action::SCHEDULE_BACKUPS.button_with(visit, &it.map(form_values).unwrap_or_default()))
+        action::SCHEDULE_BACKUPS
+            .button_with(visit, &it.map(form_values).unwrap_or_default())
             .when(it.is_none_or(|it| !it.target.starts_with("s3://") && !it.log && !it.blobs)),
-        guarded(action::STOP_BACKUPS.button(visit, "")).when(it.is_some()),
+        action::STOP_BACKUPS.button(visit, "").when(it.is_some()),
     ];
     Ok(Page::new("backups", "Backups", head, sections))
 }

@@ -2,7 +2,6 @@
 
 use palyra_proto::bundle::v1::{GetBundleResponse, ListBundlesResponse};
 use palyra_proto::node::v1::NodeInfo;
-use palyra_types::Role;
 use palyra_types::facts;
 use palyra_types::names::{AGENT, INSTALL, UPGRADE};
 
@@ -138,7 +137,7 @@ async fn one(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         Section::facts("Version", facts).command(&command),
         Section::table("Archives", &["Platform", "Size", "SHA-256~"], rows.collect()),
     ];
-    let is_foreign = visit.role < Role::Admin && it.owner != visit.operator;
+    let is_foreign = !visit.overrides_owners && it.owner != visit.operator;
     let remove =
         action::REMOVE_BUNDLE.button_with(visit, &Params::of("name", &it.name).and("version", &it.version));
     let head = vec![

@@ -6,7 +6,7 @@ use palyra_proto::deployment::v1::{
     DeploymentChange, DeploymentInfo, DeploymentSpec, GetDeploymentResponse, Group, ListDeploymentsResponse,
     NodeCounts, NodeState, RevisionInfo,
 };
-use palyra_types::{Condition, Role};
+use palyra_types::Condition;
 
 use super::parts::{problem, tags, wrapped};
 use super::rollouts::selection;
@@ -127,7 +127,7 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str, view: &Params) -> Result<
     let mut sections = vec![summary(info, spec, found.revisions.first())];
     if let Some(output) = service_output(&found.nodes) {
         sections.push(output);
-    } else if view.has("node") && visit.role > Role::Viewer {
+    } else if view.has("node") && visit.sees_results {
         let line = vec![text(
             "No job of this revision has reported any output from this node.",
         )];
@@ -153,11 +153,14 @@ fn head(visit: &Visit<'_>, info: &DeploymentInfo, revisions: &[RevisionInfo]) ->
     let nodes = info.nodes.unwrap_or_default();
     let author = revisions
         .first()
-        .and_then(|latest| latest.by.split('/').next())
+        .and_then(|latest| match latest.transferred_to.as_str() {
+            "" => latest.by.split('/').next(),
+            owner => Some(owner),
+        })
         .unwrap_or("its author");
     let is_stopped = info.state == "stopped";
     let is_paused = info.state == "paused";
-    let is_foreign = visit.role < Role::Admin && author != visit.operator && !is_stopped;
+    let is_foreign = !visit.overrides_owners && author != visit.operator && !is_stopped;
     let only_author = format!("only {author} or an admin may do this");
     let has_failed = revisions.first().is_some_and(|latest| latest.failed);
     let noun = if has_failed { "failed revision" } else { "revision" };
@@ -271,7 +274,7 @@ fn nodes(
         let health = Condition::parse(&node.health);
         let may_have_output = health == Condition::Failing || node.state == "stuck";
         let output = link(Params::of("node", &node.device_id).at(&path), "Output")
-            .when(may_have_output && visit.role > Role::Viewer && !is_filtered);
+            .when(may_have_output && visit.sees_results && !is_filtered);
         let causes = [node.health_cause.as_str(), &node.cause];
         let causes = Vec::from_iter(causes.into_iter().filter(|cause| !cause.is_empty()));
         row![node.device_id;

@@ -3,7 +3,6 @@
 use palyra_proto::model::v1::{
     BudgetInfo, ListBudgetsResponse, ListProjectsResponse, ListProvidersResponse, ProviderInfo, UsageInfo,
 };
-use palyra_types::Role;
 use palyra_types::names::EACH;
 
 use super::journal;
@@ -23,11 +22,11 @@ const CHARTS: usize = 8;
 
 /// Explains how to add the first provider.
 pub(crate) fn no_provider(visit: &Visit<'_>) -> Section {
-    let next = match visit.role {
-        Role::Admin => {
+    let next = match visit.may("ModelService/SetProvider") {
+        true => {
             "Add a server that speaks the OpenAI API, or try the built-in test provider with the URL “test”."
         }
-        _ => "Ask an admin to add a provider.",
+        false => "Ask an admin to add a provider.",
     };
     let line = vec![text("Tasks and model calls need a provider."), text(next)];
     let note = Note::new("warn", line, vec![action::ADD_PROVIDER.button(visit, "")]);

@@ -5,7 +5,6 @@ use palyra_proto::dispatch::v1::GetResponse;
 use palyra_proto::rollout::v1::GetRolloutResponse;
 use palyra_proto::run::v1::GetRunResponse;
 use palyra_proto::schedule::v1::{GetScheduleResponse, ListSchedulesResponse, ScheduleInfo, SlotInfo};
-use palyra_types::Role;
 
 use super::parts::{attention, first_step, problem, wrapped};
 use crate::actions::{Action, table as action};
@@ -105,7 +104,7 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str) -> Result<Page> {
     if let Some(task) = it.task.as_ref().filter(|task| !task.prompt.is_empty()) {
         sections.push(Section::text("Prompt", &task.prompt));
     }
-    let is_foreign = visit.role < Role::Admin && it.owner != visit.operator;
+    let is_foreign = !visit.overrides_owners && it.owner != visit.operator;
     let owners = |action: &Action| {
         (action.button(visit, &it.name)).off_if(is_foreign, "only its owner or an admin may")
     };

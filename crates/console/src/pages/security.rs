@@ -6,7 +6,6 @@ use palyra_proto::access::v1::{
 };
 use palyra_proto::ca::v1::StatusResponse;
 use palyra_proto::cluster::v1::ListJoinTokensResponse;
-use palyra_types::Role;
 
 use super::parts::of_teams;
 use crate::actions::table as action;
@@ -35,15 +34,15 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
     }
     let ca: StatusResponse = visit.get("CaService/Status").await?;
     let mut sections = vec![
-        operators(visit, &own).await?,
+        operators(visit).await?,
         teams(visit).await?,
         tokens(visit).await?,
         sessions(visit, &own).await?,
         roots(&ca),
-        rotation(visit, &ca, &own),
+        rotation(visit, &ca),
         authorities(visit, &ca),
     ];
-    if visit.role == Role::Admin {
+    if visit.may("ClusterService/ListJoinTokens") {
         sections.extend(join_tokens(visit).await?);
     }
     Ok(Page::new(
@@ -57,7 +56,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
     ))
 }
 
-async fn operators(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
+async fn operators(visit: &Visit<'_>) -> Result<Section> {
     let all = visit
         .get::<ListOperatorsResponse>("AccessService/ListOperators")
         .await?
@@ -73,10 +72,7 @@ async fn operators(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
             one.role == "admin" && one.company.is_none() && admins == 1,
             "it is the last admin",
         );
-        let restore = action::RESTORE_OPERATOR.button(visit, &one.name).off_if(
-            !own.issue_credentials,
-            "sign in with: palyra console --issue-credentials",
-        );
+        let restore = action::RESTORE_OPERATOR.button(visit, &one.name);
         let forget = action::FORGET_OPERATOR.button(visit, &one.name);
         let is_locked_out = !is_active && one.company.is_some();
         let added_by = match &one.company {
@@ -89,7 +85,15 @@ async fn operators(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
             .filter(|certificate| ["active", "issued"].contains(&certificate.status.as_str()));
         row![one.name;
             [Span::Link("name", deeds, visible(&one.name))],
-            [text(&one.role), of_teams(&one.teams), quiet("work only").when(one.work_only)],
+            [
+                text(&one.role),
+                of_teams(&one.teams),
+                quiet("work only").when(one.work_only),
+                only_rights(&one.allow),
+                quiet("service").when(one.service),
+                quiet("until").when(one.expires_at_ms != 0),
+                time(one.expires_at_ms).when(one.expires_at_ms != 0),
+            ],
             [state(&one.status)],
             [time(good.map(|certificate| certificate.not_after_ms).max().unwrap_or(0))],
             [added_by],
@@ -138,13 +142,14 @@ async fn tokens(visit: &Visit<'_>) -> Result<Section> {
                 text(&token.role),
                 of_teams(&token.teams),
                 quiet("work only").when(token.work_only),
+                only_rights(&token.allow),
                 quiet("cannot approve").when(token.no_approve),
                 quiet("connects").when(token.connect),
                 quiet("shared ownership").when(token.shared_ownership),
             ],
             [time(token.last_used_at_ms)],
             [time(token.expires_at_ms)],
-            [revoke.off_if(visit.role < Role::Admin, NOT_YOURS).when(visit.role > Role::Viewer)],
+            [revoke.off_if(!visit.overrides_owners, NOT_YOURS).when(!visit.is_viewer())],
         ]
     });
     let section = Section::table(
@@ -168,7 +173,7 @@ async fn sessions(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
             [text(&session.role), quiet("cannot approve").when(session.no_approve)],
             [time(session.last_used_at_ms)],
             [time(session.expires_at_ms)],
-            [revoke.off_if(!is_own && visit.role < Role::Admin, NOT_YOURS).when(is_own || visit.role > Role::Viewer)],
+            [revoke.off_if(!is_own && !visit.overrides_owners, NOT_YOURS).when(is_own || !visit.is_viewer())],
         ]
     });
     Ok(Section::table(
@@ -207,7 +212,7 @@ fn roots(ca: &StatusResponse) -> Section {
     Section::table("Root CAs", &["Fingerprint", "State", "Expires"], rows.collect()).half()
 }
 
-fn rotation(visit: &Visit<'_>, ca: &StatusResponse, own: &SessionInfo) -> Section {
+fn rotation(visit: &Visit<'_>, ca: &StatusResponse) -> Section {
     let under_way = ["distribute", "issue"].contains(&ca.phase.as_str());
     let ready = ca.replicas.iter().filter(|replica| replica.ready).count();
     let is_early = ready < ca.replicas.len()
@@ -216,13 +221,7 @@ fn rotation(visit: &Visit<'_>, ca: &StatusResponse, own: &SessionInfo) -> Sectio
             _ => !ca.nodes_missing.is_empty() || !ca.operators_missing.is_empty(),
         };
     let buttons = vec![
-        action::BEGIN_ROOT
-            .button(visit, "")
-            .off_if(
-                !own.issue_credentials,
-                "sign in with: palyra console --issue-credentials",
-            )
-            .when(!under_way),
+        action::BEGIN_ROOT.button(visit, "").when(!under_way),
         action::REVERT_ROOT.button(visit, &ca.phase).when(under_way),
         action::ADVANCE_ROOT
             .button(visit, &ca.phase)
@@ -282,4 +281,9 @@ fn authorities(visit: &Visit<'_>, ca: &StatusResponse) -> Section {
         rows.collect(),
     )
     .command("palyra ca status")
+}
+
+/// Names the rights of a credential that has a list of them.
+fn only_rights(allow: &[String]) -> Span {
+    quiet(format!("may only {}", allow.join(", "))).when(!allow.is_empty())
 }

@@ -9,7 +9,6 @@ use palyra_proto::common::v1::PageInfo;
 use palyra_proto::model::v1::ListProvidersResponse;
 use palyra_proto::task::v1::{GetTaskResponse, ListTasksResponse, ReadTapeResponse, TaskInfo};
 use palyra_types::Id;
-use palyra_types::Role;
 
 use super::jobs::took;
 use super::{approvals, journal, models};
@@ -75,9 +74,11 @@ pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     page.head = vec![action::START_TASK.button(visit, "")];
     if is_empty && !view.has("states") && !view.has("after") {
         let providers: ListProvidersResponse = visit.get("ModelService/ListProviders").await?;
-        let next = match visit.role {
-            Role::Viewer => "An operator can start one.",
-            _ => "Choose “Start a task”, write a prompt, and tick the capabilities that the model may use.",
+        let next = match visit.may("TaskService/StartTask") {
+            false => "An operator can start one.",
+            true => {
+                "Choose “Start a task”, write a prompt, and tick the capabilities that the model may use."
+            }
         };
         let line = vec![
             text("In a task, a model works on a prompt with your machines as its tools."),
@@ -147,7 +148,7 @@ pub(super) async fn one(visit: &Visit<'_>, id: &str, view: &Params) -> Result<Pa
             "Only operators and admins can read a tape. If the task uses memory, they also need access to its scope.",
         )];
         sections.push(Section::note("Tape", "idle", line));
-        if task.step == "approval" && visit.role > Role::Viewer {
+        if task.step == "approval" && !visit.is_viewer() {
             // A second operator must be able to decide, even if the tape is private.
             let pending: ListApprovalsResponse = visit
                 .ask(

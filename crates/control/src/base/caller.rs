@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use futures::stream::BoxStream;
 use palyra_pki::PeerIdentity;
 use palyra_state::access::Role;
-use palyra_state::teams::Restriction;
-use palyra_state::{Actor, Code, Fingerprint, Id, Reject};
+use palyra_state::rights::{self, Permission, Rights};
+use palyra_state::{Actor, Code, Fingerprint, Id, Read, Reject};
 
 use crate::base::error::Error;
 
@@ -21,6 +21,8 @@ pub enum Caller {
         role: Role,
         /// The fingerprint of the presented certificate, or the token's key.
         fingerprint: Fingerprint,
+        /// Whether the credential has the right `results`, without which some fields are hidden.
+        sees_results: bool,
     },
     /// A paired node.
     Node {
@@ -38,12 +40,10 @@ pub enum Caller {
 /// The requirements for making a call, from its row in the table of calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Access {
-    /// The lowest role.
-    pub role: Role,
+    /// The right that the call needs.
+    pub permission: Permission<'static>,
     /// How the call is served to a caller who is limited to teams.
     pub teams: ForTeams,
-    /// Whether the call enrols, revokes or removes devices.
-    pub of_devices: bool,
 }
 
 /// How a call is served to a caller who is limited to teams.
@@ -58,25 +58,35 @@ pub enum ForTeams {
 }
 
 impl Access {
-    /// The access of a call for this role that sees the records of the caller's teams.
+    /// The access of a call with this permission that sees the records of the caller's teams.
     #[must_use]
-    pub const fn view(role: Role) -> Access {
+    pub const fn view(permission: Permission<'static>) -> Access {
         Access {
-            role,
+            permission,
             teams: ForTeams::View,
-            of_devices: false,
         }
     }
 
-    /// Checks the restriction of the operator `name`, but not the role.
-    pub fn check(self, name: &str, restriction: &Restriction) -> Result<(), Reject> {
-        match &restriction.teams {
-            Some(teams) if self.teams == ForTeams::Closed => {
-                Err(Reject::new(Code::NotForTeams, [&name, teams]))
-            }
-            _ if self.of_devices && restriction.work_only => Err(Reject::new(Code::WorkOnly, [&name])),
-            _ => Ok(()),
+    /// Decides whether a credential may make the call. A role that is too low is reported first, and then a team.
+    pub fn check(self, state: &dyn Read, rights: &Rights) -> Result<(), Reject> {
+        let decided = rights::decide(state, rights, self.permission);
+        match &decided {
+            Err(reject) if reject.kind() == Code::RoleTooLow => {}
+            _ => self.teams.check(rights)?,
         }
+        decided
+    }
+}
+
+impl ForTeams {
+    /// Refuses a credential that is limited to teams, if the call concerns the whole cluster.
+    pub fn check(self, rights: &Rights) -> Result<(), Reject> {
+        if self == ForTeams::Closed
+            && let Some(teams) = rights.teams()
+        {
+            return Err(Reject::new(Code::NotForTeams, [&rights.operator().name, &teams]));
+        }
+        Ok(())
     }
 }
 
@@ -114,6 +124,17 @@ pub fn network_of(address: IpAddr) -> IpAddr {
 }
 
 impl Caller {
+    /// The caller who has these rights.
+    #[must_use]
+    pub fn of(rights: &Rights) -> Caller {
+        Caller::Operator {
+            name: rights.operator().name.clone(),
+            role: rights.role(),
+            fingerprint: rights.credential(),
+            sees_results: rights.sees_results(),
+        }
+    }
+
     /// Returns the caller as the [`Actor`] that is recorded in the Raft log.
     #[must_use]
     pub fn actor(&self) -> Actor {

@@ -22,7 +22,6 @@ use palyra_proto::rollout::v1::{
     RolloutInfo,
 };
 use palyra_proto::schedule::v1::{GetScheduleResponse, ListSchedulesResponse, ScheduleInfo};
-use palyra_state::access::Role;
 use palyra_state::bundles::service_output;
 use palyra_state::facts;
 use palyra_state::labels::Selector;
@@ -30,9 +29,15 @@ use palyra_state::labels::Selector;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 
-/// Whether the caller has at most the viewer role. For a token, this checks the token's role, not its owner's.
+/// Whether the caller lacks the right `results`, as a viewer does.
 pub(crate) fn is_viewer(caller: &Caller) -> bool {
-    !matches!(caller, Caller::Operator { role, .. } if *role > Role::Viewer)
+    !matches!(
+        caller,
+        Caller::Operator {
+            sees_results: true,
+            ..
+        }
+    )
 }
 
 /// Rejects a viewer's selector that uses the addresses of nodes, because its matches would reveal them.

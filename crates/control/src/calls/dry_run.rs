@@ -2,10 +2,10 @@
 //!
 //! Only handlers whose one effect is a single proposal may be listed here.
 
+use palyra_proto::calls;
 use palyra_proto::dry_run::v1::dry_run_request::Change;
 use palyra_proto::dry_run::v1::{DryRunRequest, DryRunResponse, PlannedRow};
-use palyra_state::access::Role;
-use palyra_state::{Code, Reject, Row};
+use palyra_state::{Read, Row, rights};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -26,17 +26,6 @@ impl Control {
                 "give one request, such as `budget`",
             ));
         };
-        // Handlers read secrets before apply checks the role, so check it here.
-        if let Caller::Operator { role, .. } = caller
-            && *role < Role::Admin
-            && !matches!(change, Change::Schedule(_))
-        {
-            let (who, needed) = (caller.actor(), Role::Admin.as_str());
-            let refusal = Reject::new(Code::RoleTooLow, [&who, &role.as_str(), &needed]);
-            return Err(refusal
-                .naming_credential(&self.replica().view(), who.credential())
-                .into());
-        }
         let planned = Planned::default();
         let outcome = Box::pin(call(self.without_proposals(&planned), caller, change)).await;
         let rows = match planned.get() {
@@ -55,11 +44,23 @@ impl Control {
     }
 }
 
+/// Checks the right of the call that is tried, because its handler may read secrets before apply checks anything.
+fn authorise(control: &Control, caller: &Caller, path: &str) -> Result<(), Error> {
+    let (_, access) = super::row(path).ok_or_else(|| Error::Internal(format!("there is no call {path}")))?;
+    let actor = caller.actor();
+    let check = |state: &dyn Read| {
+        let decided = rights::require(state, &actor, access.permission);
+        decided.map_err(|reject| reject.naming_credential(state, actor.credential()))
+    };
+    Ok(control.replica().look(check)?)
+}
+
 async fn call(control: Control, caller: &Caller, change: Change) -> Result<(), Error> {
     macro_rules! handlers {
-        ($($variant:ident $handler:ident,)*) => {
+        ($($variant:ident $handler:ident $call:ident,)*) => {
             match change {$(
                 Change::$variant(mut request) => {
+                    authorise(&control, caller, calls::$call.path)?;
                     // A known request id would return an earlier response instead of checking this request.
                     request.request_id.clear();
                     Box::pin(control.$handler(caller, request)).await.map(drop)
@@ -68,18 +69,18 @@ async fn call(control: Control, caller: &Caller, change: Change) -> Result<(), E
         };
     }
     handlers! {
-        Budget set_budget,
-        Project set_project,
-        Provider set_provider,
-        Secret set_secret,
-        Limit set_limit,
-        ApprovalPolicy set_approval_policy,
-        CertificatePolicy set_certificate_policy,
-        Retention set_retention,
-        BlobQuota set_blob_quota,
-        MemoryModel set_memory_model,
-        Schedule create_schedule,
-        Operator set_operator,
-        Replica set_replica,
+        Budget set_budget SET_BUDGET,
+        Project set_project SET_PROJECT,
+        Provider set_provider SET_PROVIDER,
+        Secret set_secret SET_SECRET,
+        Limit set_limit SET_LIMIT,
+        ApprovalPolicy set_approval_policy SET_APPROVAL_POLICY,
+        CertificatePolicy set_certificate_policy SET_CERTIFICATE_POLICY,
+        Retention set_retention SET_RETENTION,
+        BlobQuota set_blob_quota SET_BLOB_QUOTA,
+        MemoryModel set_memory_model SET_MEMORY_MODEL,
+        Schedule create_schedule CREATE_SCHEDULE,
+        Operator set_operator SET_OPERATOR,
+        Replica set_replica SET_REPLICA,
     }
 }

@@ -47,6 +47,7 @@ impl Holder {
             name,
             role,
             fingerprint,
+            ..
         } = caller
         else {
             return Holder::other(caller.actor());

@@ -5,7 +5,8 @@
 //! request gets its original response. Revocations and removals are never rate limited.
 
 use palyra_proto::common::v1::WriteInfo;
-use palyra_state::access::{self, Role};
+use palyra_state::access::Role;
+use palyra_state::rights::Rights;
 use palyra_state::{Actor, Applied, Class, Code, Envelope, Position, Read, Reject, Row, shares};
 
 use super::{Control, Receipt, Written};
@@ -26,6 +27,8 @@ const BATCHES: [&str; 5] = [
     "rollouts.release",
     "rollouts.report",
 ];
+/// The commands that a replica proposes for a caller who has no credential yet.
+const SIGN_INS: [&str; 2] = ["access.company_sign_in", "access.pipeline_sign_in"];
 /// Domains whose commands are exempt from the write rate limit, because quotas and the job rate limit cover them.
 const WORK: [&str; 6] = ["dispatch", "leases", "approvals", "models", "tasks", "blobs"];
 
@@ -44,15 +47,9 @@ impl Control {
         let Actor::Operator { name, fingerprint } = actor else {
             return Holder::other(actor);
         };
-        self.replica().look(|state| {
-            let role = access::operator(state, name).map_or(Role::Viewer, |operator| operator.role());
-            let caller = Caller::Operator {
-                name: name.clone(),
-                role: access::role_with(state, role, *fingerprint),
-                fingerprint: *fingerprint,
-            };
-            Holder::of(state, &caller)
-        })
+        let holder =
+            |state: &dyn Read| Holder::of(state, &Caller::of(&Rights::of(state, name, *fingerprint)));
+        self.replica().look(holder)
     }
 
     /// Whether the command needs a dry run ([`Control::screen`]) before it is proposed.
@@ -67,7 +64,7 @@ impl Control {
                 self.pools().was_refused_lately(&holder, self.replica().log_ms())
             }
             Actor::Operator { .. } => true,
-            _ => name == "access.company_sign_in" || (is_large && !BATCHES.contains(&name)),
+            _ => SIGN_INS.contains(&name) || (is_large && !BATCHES.contains(&name)),
         }
     }
 
@@ -213,7 +210,9 @@ fn limit_of(reject: &Reject) -> Option<&'static str> {
 fn kind_of_write(command: &str, rows: &[Row]) -> Option<Write> {
     let (domain, verb) = command.split_once('.')?;
     match verb {
-        "create_token" | "company_sign_in" | "renew_operator_certificate" => Some(Write::Credential),
+        "create_token" | "company_sign_in" | "pipeline_sign_in" | "renew_operator_certificate" => {
+            Some(Write::Credential)
+        }
         // An admin who has reached a limit must still be able to raise it.
         "set_limit" => None,
         // A limit would count as a pause of the cluster. These writes do not grow the state.

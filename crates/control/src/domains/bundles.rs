@@ -113,6 +113,7 @@ fn info(view: &dyn Read, it: Bundle) -> wire::BundleInfo {
         capabilities: content.capabilities,
         signers: content.signers,
         pushed_by: it.pushed_by,
+        pushed_by_token: it.token,
         pushed_at_ms: it.pushed_at,
         nodes: 0,
         install_input: input.into(),
@@ -221,7 +222,7 @@ impl Control {
         let known = find(&view, &new.name, &new.version).ok();
         // Apply compares the text of versions, but to a machine `1.4` and `1.4.0` are the same.
         if let Some(old) = known.as_ref().filter(|old| old.content.version != new.version) {
-            return Err(Reject::new(Code::BundleDiffers, [&old.content.label(), &old.pushed_by]).into());
+            return Err(Reject::new(Code::BundleDiffers, [&old.content.label(), &old.pusher()]).into());
         }
         if request.dry_run {
             return Ok(wire::BundleChange {

@@ -14,8 +14,8 @@ use palyra_platform as platform;
 use palyra_proto::common::v1::ReadInfo;
 use palyra_proto::journal::v1::stream_events_response::Body;
 use palyra_proto::journal::v1::{StreamEventsRequest, StreamEventsResponse};
-use palyra_state::access::Role;
 use palyra_state::journal::{self, Cursor, Row, Rows, audience};
+use palyra_state::rights::permissions::READ;
 use palyra_state::{Id, Read, meta};
 use prost::Message as _;
 
@@ -24,6 +24,7 @@ use crate::base::error::feed::FeedRefusal;
 use crate::base::error::{Error, Refusal};
 use crate::base::limits::{EVENT_BYTES, TAIL_ROWS};
 use crate::base::selector;
+use crate::base::viewer::is_viewer;
 use crate::components::lists;
 use crate::components::readers::{Filter, SubscriptionGuard};
 use crate::control::Control;
@@ -91,7 +92,7 @@ pub enum Event {
 #[derive(Debug)]
 enum Subscriber {
     Node { peer: PeerIdentity, device_id: Id },
-    Operator { peer: PeerIdentity, role: Role },
+    Operator { peer: PeerIdentity, is_viewer: bool },
 }
 
 /// A reader of the feed.
@@ -145,9 +146,9 @@ impl Control {
         peer: &PeerIdentity,
         request: EventsRequest,
     ) -> Result<Events, Error> {
-        let role = self.reader_role(peer)?;
+        let is_viewer = self.is_reader_limited(peer)?;
         let peer = peer.clone();
-        self.open_events(Subscriber::Operator { peer, role }, request)
+        self.open_events(Subscriber::Operator { peer, is_viewer }, request)
             .await
     }
 
@@ -169,13 +170,9 @@ impl Control {
         }))
     }
 
-    fn reader_role(&self, peer: &PeerIdentity) -> Result<Role, Error> {
-        match self.admit_operator(peer, Role::Viewer)? {
-            Caller::Operator { role, .. } => Ok(role),
-            _ => Err(Error::Internal(
-                "an operator's admission answered another caller".to_owned(),
-            )),
-        }
+    /// Admits the reader of a feed, and returns whether some details are hidden from them.
+    fn is_reader_limited(&self, peer: &PeerIdentity) -> Result<bool, Error> {
+        Ok(is_viewer(&self.admit_operator(peer, READ)?))
     }
 
     async fn open_events(&self, who: Subscriber, request: EventsRequest) -> Result<Events, Error> {
@@ -351,8 +348,8 @@ impl Events {
     fn admit(&mut self) -> Result<(), Error> {
         match &mut self.who {
             Subscriber::Node { peer, .. } => self.control.admit_node(peer).map(drop),
-            Subscriber::Operator { peer, role } => {
-                *role = self.control.reader_role(peer)?;
+            Subscriber::Operator { peer, is_viewer } => {
+                *is_viewer = self.control.is_reader_limited(peer)?;
                 Ok(())
             }
         }
@@ -418,9 +415,7 @@ impl Events {
         }
         match &self.who {
             Subscriber::Node { device_id, .. } => audience::for_node(row, *device_id),
-            Subscriber::Operator {
-                role: Role::Viewer, ..
-            } => Some(audience::for_viewer(row)),
+            Subscriber::Operator { is_viewer: true, .. } => Some(audience::for_viewer(row)),
             Subscriber::Operator { .. } => Some(row.clone()),
         }
     }

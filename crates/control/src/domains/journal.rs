@@ -11,14 +11,16 @@ use std::ops::ControlFlow;
 use palyra_proto::common::v1::ReadInfo;
 use palyra_proto::journal::v1 as wire;
 use palyra_replica::FeedItem;
-use palyra_state::access::Role;
 use palyra_state::journal::{self, Cursor, Row, audience};
+use palyra_state::rights::permissions::READ;
 use palyra_state::{Digest, Read, meta, tables};
 
+use crate::base::caller::Access;
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::convert;
 use crate::base::error::Error;
 use crate::base::limits::{NEWEST_ROWS, TAIL_ROWS};
+use crate::base::viewer::is_viewer;
 use crate::components::lists;
 use crate::control::Control;
 use crate::domains::events;
@@ -91,7 +93,7 @@ impl Control {
         caller: &Caller,
         request: wire::ListRowsRequest,
     ) -> Result<wire::ListRowsResponse, Error> {
-        let sees_all = matches!(caller, Caller::Operator { role, .. } if *role > Role::Viewer);
+        let sees_all = !is_viewer(caller);
         let (view, info) = self.read(request.read).await?;
         let notable = self.lists().notable.clone();
         let search = move || lists::journal::search(&view, &request, !sees_all, &notable);
@@ -215,9 +217,9 @@ impl Tail {
 
     /// Authorises the reader again and redacts the batch for its role. A revoked reader gets an error.
     fn response(&self, part: TailPart) -> Result<wire::TailResponse, Error> {
-        let caller = self.control.admit_operator_local(&self.origin.peer)?;
+        let caller = Caller::of(&self.control.authorise(&self.origin.peer, Access::view(READ))?);
         self.control.check_teams(&caller)?;
-        let sees_all = matches!(caller, Caller::Operator { role, .. } if role > Role::Viewer);
+        let sees_all = !is_viewer(&caller);
         let seen = |row: Row| if sees_all { row } else { audience::for_viewer(&row) };
         let mut rows: Vec<wire::Row> = part.rows.into_iter().map(seen).map(events::wire::row).collect();
         events::wire::add_names(&self.control.replica().view(), &mut rows);

@@ -23,13 +23,11 @@ use std::time::Duration;
 use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
 use palyra_proto::stream::v1 as wire;
-use palyra_state::access::Role;
 use palyra_state::journal::{OpenStream, Stream};
 use palyra_state::{Command, Feature, nodes};
 use tokio::io::DuplexStream;
 use tokio::sync::oneshot;
 
-use crate::base::caller::Access;
 use crate::base::convert::millis;
 use crate::base::error::Error;
 use crate::base::error::stream::StreamRefusal;
@@ -106,7 +104,7 @@ impl Control {
         // Register before the check, so that either the check sees a revocation or the revocation sees the stream.
         let guard = self.connections().enter_stream(peer.clone(), source.to_owned())?;
         guard.follow_renewals();
-        let (own, caller) = self.admit_call(&peer, Access::view(Role::Operator))?;
+        let (own, caller) = self.admit_call(&peer, target::access(target))?;
         let share = self.pools().streams.take(self.holder_of(&caller))?;
         let commit = Arc::clone(self.committing()).try_acquire_owned();
         let commit = commit.map_err(|_| Error::Unavailable { leader_hint: None })?;

@@ -7,8 +7,9 @@ use std::time::Duration;
 use palyra_pki::{PeerIdentity, Role as CertificateRole};
 use palyra_platform as platform;
 use palyra_state::Digest;
-use palyra_state::access::{self, Role};
+use palyra_state::access;
 use palyra_state::blobs::Holder;
+use palyra_state::rights::permissions::{READ, UPLOAD};
 
 use crate::base::caller::{Access, Caller};
 use crate::base::error::Error;
@@ -58,7 +59,8 @@ impl Control {
         self.check_not_draining()?;
         // Register before the check, so that either the check sees a revocation or the revocation sees the transfer.
         let guard = self.connections().enter_stream(peer.clone(), source.to_owned())?;
-        let (own, caller) = self.caller_of_transfer(&peer)?;
+        let is_upload = matches!(request, TransferRequest::Put(_));
+        let (own, caller) = self.caller_of_transfer(&peer, is_upload)?;
         let slot = self.pools().blob_transfers.take(self.holder_of(&caller))?;
         let mut bytes = self.pools().blob_upload_bytes.permit(self.holder_of(&caller));
         let (holder, digest, size, may_skip) = match request {
@@ -82,14 +84,15 @@ impl Control {
             party: Party { peer, guard },
             caller,
             holder,
-            is_upload: matches!(request, TransferRequest::Put(_)),
+            is_upload,
             _shares: [slot, bytes],
         })
     }
 
-    fn caller_of_transfer(&self, peer: &PeerIdentity) -> Result<(Control, Caller), Error> {
+    fn caller_of_transfer(&self, peer: &PeerIdentity, is_upload: bool) -> Result<(Control, Caller), Error> {
+        let permission = if is_upload { UPLOAD } else { READ };
         match peer.id.role() {
-            CertificateRole::Operator => self.admit_call(peer, Access::view(Role::Viewer)),
+            CertificateRole::Operator => self.admit_call(peer, Access::view(permission)),
             _ => Ok((self.clone(), self.admit_node(peer)?)),
         }
     }
@@ -133,7 +136,7 @@ impl Transfer {
     async fn recheck(&self) -> Result<(), Error> {
         let (control, digest) = (&self.control, Digest::from_bytes(self.digest));
         control.check_not_draining()?;
-        let (control, caller) = control.caller_of_transfer(&self.party.peer)?;
+        let (control, caller) = control.caller_of_transfer(&self.party.peer, self.is_upload)?;
         let allowed = match self.is_upload {
             true => control
                 .may_write(&caller, &self.holder, digest, self.size)

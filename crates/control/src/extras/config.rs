@@ -78,6 +78,12 @@ pub(crate) async fn apply_config(
     request.set = Some(name_of(&request.set))
         .filter(|set| !set.is_empty())
         .unwrap_or_else(|| DEFAULT_SET.to_owned());
+    // A prune of the cluster's default set must not remove what teams have applied without naming a set.
+    if let Some(team) = handle.view().teams().and_then(|teams| teams.names().first())
+        && request.set == DEFAULT_SET
+    {
+        request.set.clone_from(team);
+    }
     config::check_set_name(&request.set)?;
     check_size("objects", request.objects.len(), OBJECTS)?;
     let mut command = Apply {

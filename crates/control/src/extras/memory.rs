@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use palyra_proto::common::v1::PageInfo;
 use palyra_proto::memory::v1 as wire;
-use palyra_state::access::Role;
 use palyra_state::memory::{self, Access, Item};
+use palyra_state::policy::Principal;
 use palyra_state::{Code, Id, Read, Reject, Reply};
 
 use crate::base::caller::Caller;
@@ -197,13 +197,7 @@ pub(crate) async fn memory_status(
 ) -> Result<wire::MemoryStatus, Error> {
     let (view, read) = handle.read(request.read).await?;
     let (sums, actor) = (memory::totals(&view), caller.actor());
-    let is_admin = matches!(
-        caller,
-        Caller::Operator {
-            role: Role::Admin,
-            ..
-        }
-    );
+    let is_admin = Principal::of(&view, &actor).is_some_and(|who| who.overrides_owners());
     let scopes = memory::scopes(&view)
         .into_iter()
         .filter(|scope| is_admin || memory::allows(&view, &actor, &scope.name, Access::Read))

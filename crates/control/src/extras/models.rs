@@ -20,7 +20,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use palyra_openai::{ApiError, Request, front};
 use palyra_platform as platform;
 use palyra_proto::model::v1::{CallModelRequest, CallModelResponse};
-use palyra_state::access::Role;
+use palyra_state::rights::permissions::MODELS;
 use palyra_state::{Actor, Code, Digest, Id, Read, Reject, models};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -92,7 +92,7 @@ impl Control {
         origin: Origin,
         call: CallModelRequest,
     ) -> Result<Answers<CallModelResponse>, Error> {
-        let actor = self.admit_operator(&origin.peer, Role::Viewer)?.actor();
+        let actor = self.admit_operator(&origin.peer, MODELS)?.actor();
         let only = |response| Ok(stream::iter([Ok(response)]).boxed());
         if let Some(name) = call.path.strip_prefix("models") {
             return only(listing(&self.read(None).await?.0, name.trim_start_matches('/')));
@@ -135,7 +135,7 @@ impl Control {
             |(control, origin, mut pieces)| async move {
                 loop {
                     let waited = platform::timeout(RECHECK, pieces.next()).await;
-                    control.admit_operator(&origin.peer, Role::Viewer)?;
+                    control.admit_operator(&origin.peer, MODELS)?;
                     if let Ok(piece) = waited {
                         return Ok(piece.transpose()?.map(|piece| (piece, (control, origin, pieces))));
                     }

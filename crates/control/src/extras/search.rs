@@ -7,11 +7,11 @@ use palyra_proto::common::v1::PageInfo;
 use palyra_proto::journal::v1 as wire;
 use palyra_replica::Replica;
 use palyra_state::Cursor;
-use palyra_state::access::Role;
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::pages::{next_page, page_size};
+use crate::base::viewer;
 use crate::components::lists::journal::cursor;
 use crate::control::handle::Handle;
 use crate::domains::events::wire::{add_names, titles};
@@ -50,7 +50,7 @@ pub(crate) async fn search_record(
     let limit = page_size(request.page.as_ref()).min(HITS_MAX);
     let search = Search {
         text: request.text,
-        is_viewer: !matches!(caller, Caller::Operator { role, .. } if *role > Role::Viewer),
+        is_viewer: viewer::is_viewer(caller),
         before: cursor(&request.page.unwrap_or_default().after)?,
         limit: limit as u32 + 1,
     };

@@ -53,6 +53,7 @@ impl Control {
                 log_failure("attempts", self.wake_dispatches().await);
                 log_failure("pairing", self.expire_pairing().await);
                 log_failure("approvals", self.expire_approvals().await);
+                log_failure("operators", self.expire_operators().await);
                 log_failure(
                     "enrolment keys",
                     self.sweep_keys(

@@ -9,8 +9,8 @@ use palyra_proto::approval::v1::{
 };
 use palyra_proto::run::v1::{Limits, StartRequest};
 use palyra_state::Code;
-use palyra_state::access::Role;
 use palyra_state::approvals::{ApprovalState, GrantState};
+use palyra_state::rights::permissions;
 
 use crate::operators::add;
 use crate::requests::{VIEWER, id_of, request};
@@ -26,7 +26,7 @@ fn code(error: &Error) -> Option<Code> {
 
 async fn operator(cluster: &Cluster, name: &str) -> Caller {
     let peer = add(cluster, name, "operator").await;
-    cluster.control.admit_operator(&peer, Role::Operator).unwrap()
+    cluster.control.admit_operator(&peer, permissions::JOBS).unwrap()
 }
 
 fn ask(tool: &str) -> CreateGrantRequest {

@@ -15,9 +15,10 @@ use palyra_proto::schedule::v1::{
     BackfillScheduleRequest, CreateScheduleRequest, ResumeScheduleRequest, ScheduleRequest,
 };
 use palyra_proto::{approval, blob, bundle, connection, enrolment, model, node, run, task};
-use palyra_state::access::{Role, TokenKind};
+use palyra_state::access::TokenKind;
 use palyra_state::blobs::{CommitBlob, Holder};
 use palyra_state::bundles::{Content, Part, Push};
+use palyra_state::rights::permissions;
 use palyra_state::{Digest, Id, dispatch, rollouts};
 use prost::Message;
 
@@ -194,7 +195,7 @@ async fn skipped(cluster: &Cluster, change: DeploymentChange) -> Vec<String> {
 
 /// Gives the deployment `d` a revision of `ann` with this first wave.
 async fn deploy(cluster: &Cluster, ann: &PeerIdentity, wave: &str) {
-    let caller = cluster.control.admit_operator(ann, Role::Operator).unwrap();
+    let caller = cluster.control.admit_operator(ann, permissions::JOBS).unwrap();
     let change = cluster
         .control
         .set_deployment(&caller, setting("d", "app@1", wave))
@@ -226,7 +227,7 @@ impl Scene {
     async fn new() -> Scene {
         let (cluster, agents) = fleet(&["a", "a"]).await;
         let (control, ann) = (&cluster.control, add(&cluster, "ann", "operator").await);
-        let caller = control.admit_operator(&ann, Role::Operator).unwrap();
+        let caller = control.admit_operator(&ann, permissions::JOBS).unwrap();
         let provider = request!(
             model::v1::SetProviderRequest,
             name = "p",

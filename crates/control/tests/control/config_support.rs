@@ -16,8 +16,9 @@ use palyra_proto::rollout::v1::RolloutSpec;
 use palyra_proto::run::v1::StartRequest;
 use palyra_proto::schedule::v1::CreateScheduleRequest;
 use palyra_proto::task::v1::{StartTaskRequest, TaskTool};
-use palyra_state::access::{Role, TokenKind};
+use palyra_state::access::TokenKind;
 use palyra_state::limits::DAY;
+use palyra_state::rights::permissions;
 
 use crate::hands::{self, TOOL};
 use crate::kit::labels::map;
@@ -43,7 +44,7 @@ pub(crate) async fn token(cluster: &Cluster, name: &str, role: &str) -> Caller {
     let request = request!(CreateTokenRequest, name = name, role = role, ttl_ms = 600_000);
     let made = control.create_token(&admin, request).await.unwrap();
     let peer = control.identify(TokenSecret::parse(TokenKind::Api, &made.secret));
-    control.admit_operator(&peer.unwrap(), Role::Operator).unwrap()
+    control.admit_operator(&peer.unwrap(), permissions::JOBS).unwrap()
 }
 
 pub(crate) fn request_of(specs: &[Spec]) -> ApplyConfigRequest {

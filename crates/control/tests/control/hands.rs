@@ -11,9 +11,9 @@ use palyra_proto::worker::v1::{
     FleetPolicy, GetPolicyRequest, SetPolicyRequest, SetPolicyResponse, TrustedCapability,
 };
 use palyra_replica::Replica;
-use palyra_state::access::Role;
 use palyra_state::approvals::{CreateGrant, Decide, Risk, Scope};
 use palyra_state::reply::MustEnd;
+use palyra_state::rights::permissions;
 use palyra_state::runs::{self, Lease};
 use palyra_state::workers::{self, Evidence};
 use palyra_state::{Actor, Command, Digest, Envelope, Fingerprint, Id, Reply};
@@ -132,7 +132,10 @@ impl Cluster {
             params: Bytes::from_static(b"{\"n\":1}"),
             ..start
         };
-        let caller = self.control.admit_operator(&self.admin, Role::Operator).unwrap();
+        let caller = self
+            .control
+            .admit_operator(&self.admin, permissions::JOBS)
+            .unwrap();
         self.control.start_run(&caller, start).await.unwrap().run.unwrap()
     }
 

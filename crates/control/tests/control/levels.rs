@@ -5,8 +5,8 @@ use palyra_control::Error;
 use palyra_pki::{KeyPair, PeerIdentity};
 use palyra_platform as platform;
 use palyra_proto::ca::v1::RotateAuthorityRequest;
-use palyra_state::access::Role;
 use palyra_state::cluster::{self, ReplicaStatus, UpdateReplicaAddresses};
+use palyra_state::rights::permissions;
 use palyra_state::{Actor, Code, Envelope, ca, limits};
 
 use crate::requests::request;
@@ -76,7 +76,7 @@ async fn admin_recovery_is_refused_until_all_replicas_support_it() {
     let recovered = recover().await.unwrap();
     assert_eq!(recovered.endpoints, [addresses().node]);
     let ann = PeerIdentity::from_der(&recovered.chain[0]).unwrap();
-    assert!(one.control.admit_operator(&ann, Role::Admin).is_ok());
+    assert!(one.control.admit_operator(&ann, permissions::CONFIGURE).is_ok());
     // A retry after a lost response returns the same certificate.
     assert_eq!(recover().await.unwrap().chain, recovered.chain);
 }

@@ -10,6 +10,7 @@ use palyra_proto::node::v1::RevokeDeviceRequest;
 use palyra_replica::Role;
 use palyra_state::dispatch::State;
 use palyra_state::nodes::{self, NodeStatus};
+use palyra_state::rights::permissions;
 use palyra_state::{Code, cluster};
 
 use crate::requests::{VIEWER, id_of, request};
@@ -51,7 +52,7 @@ async fn any_replica_serves_any_node_and_any_operator() {
     until(&three.replica, |view| nodes::node(view, node.device_id).is_some()).await;
     let operator = three
         .control
-        .admit_operator(&one.admin, palyra_state::access::Role::Admin)
+        .admit_operator(&one.admin, permissions::CONFIGURE)
         .unwrap();
     let submitted = three.control.invoke(&operator, node.invoke("pay", "{}")).await;
     let submitted = submitted.unwrap().dispatch.unwrap();
@@ -347,7 +348,7 @@ async fn caller_waiting_for_a_job_gets_the_result_despite_leader_failure() {
     .await;
     let operator = three
         .control
-        .admit_operator(&one.admin, palyra_state::access::Role::Admin)
+        .admit_operator(&one.admin, permissions::CONFIGURE)
         .unwrap();
     let submitted = three
         .control

@@ -7,7 +7,7 @@ use palyra_platform as platform;
 use palyra_proto::access::v1::{AddOperatorRequest, RemoveOperatorRequest};
 use palyra_proto::journal::v1::{TailRequest, VerifyRequest};
 use palyra_state::Code;
-use palyra_state::access::Role;
+use palyra_state::rights::permissions;
 
 use crate::requests::{VIEWER, origin, request};
 use crate::support::{Cluster, soon};
@@ -44,10 +44,10 @@ pub(crate) async fn add(cluster: &Cluster, name: &str, role: &str) -> PeerIdenti
 async fn removed_operator_loses_connection_and_access() {
     let cluster = Cluster::found().await;
     let viewer = add(&cluster, "vera", "viewer").await;
-    assert!(cluster.control.admit_operator(&viewer, Role::Viewer).is_ok());
+    assert!(cluster.control.admit_operator(&viewer, permissions::READ).is_ok());
     let refused = cluster
         .control
-        .admit_operator(&viewer, Role::Operator)
+        .admit_operator(&viewer, permissions::JOBS)
         .unwrap_err();
     assert_eq!(code(&refused), Some(Code::RoleTooLow));
 
@@ -69,7 +69,10 @@ async fn removed_operator_loses_connection_and_access() {
         0,
         "the answer came after the connection was closed"
     );
-    let refused = cluster.control.admit_operator(&viewer, Role::Viewer).unwrap_err();
+    let refused = cluster
+        .control
+        .admit_operator(&viewer, permissions::READ)
+        .unwrap_err();
     assert!(
         matches!(
             code(&refused),

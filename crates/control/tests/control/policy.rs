@@ -6,6 +6,7 @@ use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::policy::v1 as wire;
 use palyra_proto::run::v1::StartRequest;
 use palyra_state::access::{Role, TokenKind};
+use palyra_state::rights::permissions;
 use palyra_state::{Code, Id, policy, runs};
 
 use crate::hands::{self, Hand, TOOL};
@@ -117,7 +118,7 @@ async fn policy_dry_run_and_explanation_match_enforcement_for_an_api_token() {
             &control
                 .identify(TokenSecret::parse(TokenKind::Api, &secret))
                 .unwrap(),
-            Role::Operator,
+            permissions::JOBS,
         )
         .unwrap();
     for caller in [&admin, &token, &token] {

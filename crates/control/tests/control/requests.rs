@@ -12,6 +12,7 @@ pub(crate) static VIEWER: Caller = Caller::Operator {
     name: String::new(),
     role: Role::Viewer,
     fingerprint: Fingerprint::ZERO,
+    sees_results: false,
 };
 
 /// Options for a local read, which does not contact the leader.

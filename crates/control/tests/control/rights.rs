@@ -10,6 +10,7 @@ use palyra_proto::schedule::v1::{
 };
 use palyra_state::access::{Role, TokenKind};
 use palyra_state::dispatch;
+use palyra_state::rights::permissions;
 
 use crate::levels::upgrade;
 use crate::operators::add;
@@ -20,7 +21,7 @@ async fn with_ann(role: Role) -> (Cluster, Caller) {
     let cluster = Cluster::found().await;
     upgrade(&cluster).await;
     let peer = add(&cluster, "ann", role.as_str()).await;
-    let ann = cluster.control.admit_operator(&peer, role).unwrap();
+    let ann = cluster.control.admit_operator(&peer, permissions::READ).unwrap();
     (cluster, ann)
 }
 
@@ -87,7 +88,7 @@ async fn signing_out_does_not_cancel_queued_jobs() {
     let (cookie, _) = control.sign_in(link, [127, 0, 0, 1].into()).await.unwrap();
     let cookie = TokenSecret::parse(TokenKind::Session, &cookie);
     let peer = control.identify_confirmed(cookie).await.unwrap();
-    let browser = control.admit_operator(&peer, Role::Operator).unwrap();
+    let browser = control.admit_operator(&peer, permissions::JOBS).unwrap();
     control.invoke(&browser, echo(&cluster).await).await.unwrap();
     control.sign_out(cookie).await.unwrap();
     assert_eq!(dispatch::totals(&cluster.replica.view()).open, 1);
@@ -132,10 +133,12 @@ async fn insufficient_role_error_names_the_token_that_lowered_the_role() {
             .unwrap()
     };
     let limited = token_of(&cluster.operator()).await;
-    let by_token = control.admit_operator(&limited, Role::Operator).unwrap();
+    let by_token = control.admit_operator(&limited, permissions::JOBS).unwrap();
     let higher = request!(CreateTokenRequest, name = "more", role = "admin");
     for error in [
-        control.admit_operator(&limited, Role::Admin).unwrap_err(),
+        control
+            .admit_operator(&limited, permissions::CONFIGURE)
+            .unwrap_err(),
         control.create_token(&by_token, higher).await.unwrap_err(),
     ] {
         assert_eq!(error.code(), "E0206");
@@ -149,7 +152,7 @@ async fn insufficient_role_error_names_the_token_that_lowered_the_role() {
     }
     // The error must not mention the token, because the operator `ann` is not an admin even without it.
     let error = control
-        .admit_operator(&token_of(&ann).await, Role::Admin)
+        .admit_operator(&token_of(&ann).await, permissions::CONFIGURE)
         .unwrap_err();
     assert!(!error.next().contains("PALYRA_TOKEN"), "{error}");
 }

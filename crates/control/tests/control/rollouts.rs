@@ -10,6 +10,7 @@ use palyra_proto::policy::v1::SetAccessPolicyRequest;
 use palyra_proto::rollout::v1::{self as wire, RolloutSpec};
 use palyra_state::access::{CompanyIdentity, Role, TokenKind};
 use palyra_state::limits::{HOUR, MINUTE};
+use palyra_state::rights::permissions;
 use palyra_state::{Code, rollouts};
 
 use crate::levels::upgrade;
@@ -322,7 +323,7 @@ async fn offline_target_is_denied_after_a_sign_in_has_demoted_the_owner() {
         );
         let secret = TokenSecret::parse(TokenKind::Session, &session.await.unwrap().unwrap());
         control
-            .admit_operator(&control.identify(secret).unwrap(), role)
+            .admit_operator(&control.identify(secret).unwrap(), permissions::READ)
             .unwrap()
     };
     let anna = sign_in(Role::Admin).await;

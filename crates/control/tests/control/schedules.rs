@@ -12,7 +12,8 @@ use palyra_proto::run::v1::{self as run, StartRequest};
 use palyra_proto::schedule::v1::{
     CreateScheduleRequest, GetScheduleRequest, ListSchedulesRequest, ScheduleInfo,
 };
-use palyra_state::access::{Role, TokenKind};
+use palyra_state::access::TokenKind;
+use palyra_state::rights::permissions;
 use palyra_state::schedules::{self, Fire, Firing, Pause};
 use palyra_state::{Actor, Id, approvals, limits, nodes};
 
@@ -319,7 +320,7 @@ async fn schedule_is_blocked_if_its_token_expires_before_the_next_run() {
     );
     let made = control.create_token(&cluster.operator(), request).await.unwrap();
     let peer = control.identify(TokenSecret::parse(TokenKind::Api, &made.secret));
-    let token = control.admit_operator(&peer.unwrap(), Role::Operator).unwrap();
+    let token = control.admit_operator(&peer.unwrap(), permissions::JOBS).unwrap();
 
     let often = create_as(&cluster, &token, job("often", "@every 10s", &node)).await;
     let expiry = made.token.unwrap().expires_at_ms;

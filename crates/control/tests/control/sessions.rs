@@ -244,8 +244,8 @@ async fn certificates_of_other_clusters_or_roles_are_refused() {
         "E1001",
         "an operator is no node"
     );
-    let role = palyra_state::access::Role::Viewer;
-    let refused = cluster.control.admit_operator(node.peer(), role).unwrap_err();
+    let read = palyra_state::rights::permissions::READ;
+    let refused = cluster.control.admit_operator(node.peer(), read).unwrap_err();
     assert_eq!(refused.code(), "E1001", "a node is no operator");
 
     // A certificate that the real root CA signed, but that the cluster never recorded.

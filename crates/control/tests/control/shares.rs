@@ -13,6 +13,7 @@ use palyra_proto::access::v1::{CreateTokenRequest, RemoveOperatorRequest, Revoke
 use palyra_proto::dispatch::v1::{InvokeRequest, WaitRequest};
 use palyra_proto::limit::v1::{ListLimitsRequest, Rate, SetLimitRequest};
 use palyra_state::access::{CompanyIdentity, CompanySignIn, Role, TokenKind, token_key};
+use palyra_state::rights::permissions;
 use palyra_state::{Actor, Envelope, Feature};
 use prost::Message;
 
@@ -30,7 +31,7 @@ async fn cluster_with(limits: Limits) -> Cluster {
 }
 
 fn caller(cluster: &Cluster, peer: &PeerIdentity) -> Caller {
-    cluster.control.admit_operator(peer, Role::Viewer).unwrap()
+    cluster.control.admit_operator(peer, permissions::READ).unwrap()
 }
 
 async fn viewer_token(cluster: &Cluster, owner: &Caller, name: &str) -> Result<PeerIdentity, Error> {

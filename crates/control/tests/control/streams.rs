@@ -14,6 +14,7 @@ use palyra_proto::stream::v1::{Accept, Target, hello::Body, target::Kind};
 use palyra_state::access::{Role, SetRole, TokenKind};
 use palyra_state::identity::RevokeOperatorCertificate;
 use palyra_state::journal::Class;
+use palyra_state::rights::permissions;
 use palyra_state::{Actor, Fingerprint};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -34,7 +35,11 @@ fn impatient() -> Timings {
 /// Adds a second admin, who can take the rights of `root` away.
 async fn other_admin(cluster: &Cluster) -> Actor {
     let ann = add(cluster, "ann", "admin").await;
-    cluster.control.admit_operator(&ann, Role::Admin).unwrap().actor()
+    cluster
+        .control
+        .admit_operator(&ann, permissions::CONFIGURE)
+        .unwrap()
+        .actor()
 }
 
 async fn token(cluster: &Cluster, name: &str, role: &str) -> PeerIdentity {
@@ -277,7 +282,7 @@ async fn removal_of_the_operator_returns_only_after_the_cut() {
     let stage = Stage::new().await;
     let (control, ann) = (&stage.cluster.control, add(&stage.cluster, "ann", "admin").await);
     let mut ends = stage.open().await;
-    let ann = control.admit_operator(&ann, Role::Admin).unwrap();
+    let ann = control.admit_operator(&ann, permissions::CONFIGURE).unwrap();
     let remove = request!(RemoveOperatorRequest, name = "root", reason = "left");
     soon(control.remove_operator(&ann, remove)).await.unwrap();
     assert!(ends.operator.write_u8(0).await.is_err());

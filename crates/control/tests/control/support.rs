@@ -23,10 +23,10 @@ use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::pairing::v1::{ApproveRequest, MintTicketRequest};
 use palyra_replica::testing::Bus;
 use palyra_replica::{Replica, ReplicaConfig, View};
-use palyra_state::access::Role;
 use palyra_state::cluster::{self, Addresses, Genesis, Replica as Record, ReplicaStatus};
 use palyra_state::identity::NewCertificate;
 use palyra_state::nodes::{Capability, Effect};
+use palyra_state::rights::permissions;
 use palyra_state::{Actor, Envelope, Fingerprint, Id};
 use palyra_storage::{Disk, MemEngine};
 
@@ -331,7 +331,9 @@ impl Cluster {
     }
 
     pub(crate) fn operator(&self) -> Caller {
-        self.control.admit_operator(&self.admin, Role::Admin).unwrap()
+        self.control
+            .admit_operator(&self.admin, permissions::CONFIGURE)
+            .unwrap()
     }
 
     /// Index of the last entry of the log.

@@ -13,9 +13,9 @@ use palyra_pki::{
 use palyra_proto::access::v1::{AddOperatorRequest, RemoveOperatorRequest};
 use palyra_replica::testing::Bus;
 use palyra_replica::{Replica, ReplicaConfig};
-use palyra_state::access::Role;
 use palyra_state::cluster::{Addresses, Genesis};
 use palyra_state::identity::NewCertificate;
+use palyra_state::rights::permissions;
 use palyra_state::{Actor, Envelope, Fingerprint, Id};
 use palyra_storage::{Disk, Engine, MemEngine};
 
@@ -143,7 +143,10 @@ impl Fixture {
     }
 
     pub(crate) async fn operator(&self, name: &str, role: &str) -> PeerIdentity {
-        let admin = self.control.admit_operator(&self.admin, Role::Admin).unwrap();
+        let admin = self
+            .control
+            .admit_operator(&self.admin, permissions::CONFIGURE)
+            .unwrap();
         let added = self
             .control
             .add_operator(&admin, addition(name, role, csr()))

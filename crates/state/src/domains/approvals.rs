@@ -29,7 +29,7 @@ pub use connections::PortAccess;
 pub(crate) use connections::{
     covering_access, open_access, request_access, withdraw_access, withdraw_all_access,
 };
-pub(crate) use decide::void;
+pub(crate) use decide::{uphold, void};
 pub(crate) use grants::{
     create as create_grant, end_session, operator_gone, revoke as revoke_grant, use_grant,
 };
@@ -231,6 +231,15 @@ pub struct Approval {
     /// The connections as their approver sees them.
     #[prost(message, optional, boxed, tag = "33")]
     pub access: Option<Box<PortAccess>>,
+    /// The API token with which the requester asked; empty for a person, and below feature level 7.
+    #[prost(string, tag = "34")]
+    pub requested_by_token: String,
+    /// The API token with which the approver decided; empty for a person, and below feature level 7.
+    #[prost(string, tag = "35")]
+    pub decided_by_token: String,
+    /// The operator who has taken the decision over from its approver, so that it outlives them; empty if none has.
+    #[prost(string, tag = "36")]
+    pub upheld_by: String,
     /// The teams that may see and decide the approval.
     #[prost(message, optional, tag = "70")]
     pub teams: Option<crate::teams::Teams>,

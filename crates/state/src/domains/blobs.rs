@@ -95,7 +95,7 @@ impl Reference {
     /// Whether `who` made the reference, or the work that holds it.
     #[must_use]
     pub fn is_owned_by(&self, r: &dyn Read, who: &Principal) -> bool {
-        if matches!(self.holder, Holder::Upload(_)) && who.role() == crate::access::Role::Admin {
+        if matches!(self.holder, Holder::Upload(_)) && who.overrides_owners() {
             // A token with the admin role is not restricted, so it may use its operator's uploads.
             let person = Principal {
                 token: String::new(),

@@ -10,8 +10,8 @@ mod invariants;
 mod rules;
 pub mod service_output;
 
-pub(crate) use rules::apply;
-pub use rules::check_push;
+pub(crate) use rules::{apply, hand_over};
+pub use rules::{check_name_for_teams, check_owner, check_push};
 
 pub use crate::commands::bundles::{Action, Command};
 use crate::ids::Digest;
@@ -210,6 +210,7 @@ pub fn teams(r: &dyn Read, name: &str) -> Option<crate::teams::Teams> {
 }
 
 /// Whether a caller or a deployment that is limited to the teams `own` may see a name.
-pub(crate) fn is_visible(r: &dyn Read, own: Option<&crate::teams::Teams>, name: &str) -> bool {
+#[must_use]
+pub fn is_visible(r: &dyn Read, own: Option<&crate::teams::Teams>, name: &str) -> bool {
     own.is_none_or(|own| teams(r.whole(), name).is_none_or(|of| own.covers(Some(&of))))
 }

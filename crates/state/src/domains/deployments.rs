@@ -12,7 +12,7 @@ mod rules;
 use std::collections::BTreeMap;
 
 pub use rules::pins;
-pub(crate) use rules::{apply, on_complete, on_secret_changed};
+pub(crate) use rules::{apply, hand_over, on_complete, on_secret_changed};
 
 pub use crate::commands::deployments::{Action, Command};
 use crate::ids::Id;

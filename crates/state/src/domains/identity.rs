@@ -107,6 +107,13 @@ pub struct Device {
     /// How long the device may be offline before it is removed; 0 means never.
     #[prost(uint64, tag = "52")]
     pub ephemeral_ms: u64,
+    /// Whether a credential that may set trusted labels has approved or chosen the name. `None` for a device that was
+    /// paired below feature level 7.
+    #[prost(bool, optional, tag = "53")]
+    pub has_trusted_name: Option<bool>,
+    /// The API token with which `paired_by` approved the device; empty for a person.
+    #[prost(string, tag = "54")]
+    pub paired_by_token: String,
 }
 
 /// The kind of a certificate's holder.
@@ -467,4 +474,22 @@ pub fn certificates_of(r: &dyn Read, kind: CertificateKind, subject: &str) -> Ve
         )
     });
     found
+}
+
+/// The value of [`Device::has_trusted_name`] for a name that the actor approves or chooses.
+pub(crate) fn is_name_trusted(txn: &crate::txn::Txn<'_>) -> Option<bool> {
+    crate::cluster::has(txn, crate::Feature::NamedRights).then(|| txn.may(crate::rights::TRUSTED_LABELS))
+}
+
+impl Device {
+    /// Whether a file may give the device a secret by its name. A machine chooses its own name, and so does whoever
+    /// holds an enrolment key.
+    #[must_use]
+    pub fn is_known_by_name(&self, r: &dyn Read) -> bool {
+        self.has_trusted_name.unwrap_or_else(|| {
+            self.paired_by.strip_prefix("operator/").is_some_and(|name| {
+                crate::rights::Rights::of(r, name, Fingerprint::ZERO).may(r, crate::rights::TRUSTED_LABELS)
+            })
+        })
+    }
 }

@@ -7,6 +7,7 @@
 
 mod cordon;
 mod labelling;
+mod losses;
 mod machine_facts;
 pub(crate) mod outages;
 mod rules;
@@ -14,6 +15,8 @@ mod status;
 
 pub use cordon::{Cordon, Cordoned, Uncordon};
 pub use labelling::{Label, has_labels, labels, merge_labels, operator_labels, selectable};
+pub use losses::Losses;
+pub(crate) use losses::check_losses;
 pub(crate) use machine_facts::forget_facts;
 pub use machine_facts::{Facts, ReportFacts, degraded, facts, reported_facts};
 pub use outages::{Outages, with_outages};

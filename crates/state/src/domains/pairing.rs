@@ -18,7 +18,7 @@ pub use codes::{code, code_by_number, code_status, codes, due_codes, failures, o
 pub(crate) use decide::end_pending;
 pub use keys::enrol::{Enrolment, enrolment};
 pub(crate) use keys::enrol::{leave_key, on_team_changed};
-pub(crate) use keys::rules::{suspend_key, suspend_keys};
+pub(crate) use keys::rules::{hand_over_key, suspend_key, suspend_keys};
 pub use keys::sweep::keys_need_sweep;
 pub use keys::{
     CreateKey, EPHEMERAL_AFTER, Enrol, EnrolmentKey, ExtendKey, KEY_REQUESTS_PENDING, KEY_SWEEP_BATCH,

@@ -3,15 +3,17 @@
 //! The relaying replica evaluates the access policy, and its pool of streams bounds the number of records. Invariants:
 //! apply and the relay both ask [`permission`]; the entry that deletes a record writes its only `stream.closed` row.
 
-use crate::access::{self, Role, owner::Owner};
+use palyra_types::rights::permissions::CONNECT;
+
+use crate::access::{self, owner::Owner};
 use crate::actor::Actor;
 pub use crate::commands::ports::{Action, Command};
 use crate::extras::Extra;
-use crate::ids::{Fingerprint, Id};
+use crate::ids::Id;
 use crate::invariants::Findings;
 use crate::journal::audience::operators;
 use crate::journal::{self, OpenStream, Stream};
-use crate::policy::{self, Principal};
+use crate::policy::Principal;
 use crate::read::Read;
 use crate::reject::{Code, Reject, refusals};
 use crate::reply::{Counted, Reply};
@@ -152,31 +154,6 @@ pub fn relayed_by(r: &dyn Read, replica_id: u64) -> Vec<Id> {
     CONNECTIONS_AT.ids(r, replica_id, None, usize::MAX)
 }
 
-/// Checks that every API token in a credential's chain was made for connections. Certificates and sessions pass.
-///
-/// # Errors
-/// [`Code::TokenCannotConnect`].
-pub fn check_credential(r: &dyn Read, shown: Fingerprint) -> Result<(), Reject> {
-    let chain = std::iter::successors(access::token(r, shown), |it| access::token(r, it.parent?));
-    let unfit = chain
-        .take(limits::TOKEN_CHAIN + 1)
-        .find(|it| !it.is_browser() && !it.connect);
-    unfit.map_or(Ok(()), |it| {
-        Err(Reject::new(Code::TokenCannotConnect, [&it.name]))
-    })
-}
-
-/// Checks that a principal with the credential `shown` may connect to any port at all.
-///
-/// # Errors
-/// [`Code::ConnectNeedsAdmin`], [`Code::TokenCannotConnect`].
-pub fn check_principal(r: &dyn Read, who: &Principal, shown: Fingerprint) -> Result<(), Reject> {
-    if who.role() != Role::Admin && !policy::head(r).in_force {
-        return Err(Reject::new(Code::ConnectNeedsAdmin, [who]));
-    }
-    check_credential(r, shown)
-}
-
 pub(crate) fn check_name(port: &str) -> Result<(), Reject> {
     let invalid = || check::invalid(&format!("the port {}", check::quoted(port)), &names::PORT_RULE);
     names::is_port(port).then_some(()).ok_or_else(invalid)
@@ -201,7 +178,7 @@ pub fn permission(
     check_name(port)?;
     teams::check_device(r, teams::limit_of(r, actor).as_ref(), device_id)?;
     let who = principal(r, actor)?;
-    check_principal(r, &who, actor.credential())?;
+    rights::require(r, actor, CONNECT.on(port))?;
     approval_for(r, &who, device_id, port, now)
 }
 

@@ -1,4 +1,7 @@
-//! Stops an operator's outstanding work when the operator loses the right to it.
+//! What a credential may do, and what happens to its work when it no longer may.
+//!
+//! [`decide`] compares the [`Rights`] of a credential with a permission, for every call and command. `objects` finds
+//! the permissions that a command's objects need. A [`Transfer`] hands automation to another operator.
 //!
 //! Each open record of a [`Kind`] has an [`Origin`]: the operator and credential that created it. Other modules call
 //! `record` when they open such a record and `release` when they close it. Removing or demoting an operator, or
@@ -7,13 +10,22 @@
 //! Invariants: from feature level 5, every record that can still start work has an origin whose operator has the
 //! required role; an origin is deleted when the right is lost, so restoring the operator restarts nothing.
 
+mod decide;
+pub(crate) mod hooks;
 mod kinds;
+mod objects;
+mod transfer;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+pub use decide::{Rights, TRUSTED_LABELS, check_connect_option, decide, may, require, role_for};
 pub use kinds::Kind;
 pub(crate) use kinds::open;
+pub(crate) use objects::{Objects, check_command};
+pub use palyra_types::rights::{AllowList, Object, Permission, Right, RightSet, areas, permissions};
+pub(crate) use transfer::{Candidate, Outcome, owned_since, run as transfer};
+pub use transfer::{Transfer, automation_of};
 
 use crate::access::{self, Role};
 use crate::actor::Actor;
@@ -47,6 +59,15 @@ pub struct Origin {
     /// The teams to which the token was limited, apart from the limit of its operator.
     #[prost(message, optional, tag = "4")]
     pub teams: Option<Teams>,
+    /// When the operator last resumed or extended the record; 0 if they have not since feature level 7.
+    #[prost(uint64, tag = "5")]
+    pub continued_at: u64,
+    /// The admin who transferred the record to its operator; empty if the operator made it.
+    #[prost(string, tag = "6")]
+    pub handed_by: String,
+    /// When the record was transferred; 0 if it was not.
+    #[prost(uint64, tag = "7")]
+    pub handed_at: u64,
 }
 
 /// The records that a removal, demotion or revocation has stopped.
@@ -58,6 +79,12 @@ pub struct Stopped {
     /// The number of stopped records, including unlisted ones.
     #[prost(uint32, tag = "2")]
     pub count: u32,
+    /// The records that went to another operator. At most `limits::STOPPED_LISTED` are listed.
+    #[prost(message, repeated, tag = "3")]
+    pub transferred: Vec<StoppedRecord>,
+    /// The number of transferred records, including unlisted ones.
+    #[prost(uint32, tag = "4")]
+    pub transferred_count: u32,
 }
 
 /// One stopped record.
@@ -72,6 +99,9 @@ pub struct StoppedRecord {
     /// A short description, such as a job's capability. May be empty.
     #[prost(string, tag = "3")]
     pub detail: String,
+    /// When a record of automation was last changed; 0 for other records, and below feature level 7.
+    #[prost(uint64, tag = "4")]
+    pub changed_at: u64,
 }
 
 /// How an operator loses a right.
@@ -86,7 +116,7 @@ pub(crate) enum Loss {
     /// A certificate is revoked. This also covers the certificates that a renewal has replaced, because their keys
     /// were on the same machine.
     Certificate,
-    /// The operator has a new restriction.
+    /// The operator has a new restriction, or a new list of rights.
     Restriction,
 }
 
@@ -126,7 +156,7 @@ pub(crate) fn record(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
             operator: name.clone(),
             credentials: chain(txn, Some(*fingerprint)),
             teams: teams::of_token(txn, *fingerprint).and_then(|it| it.teams),
-            role: 0,
+            ..Origin::default()
         },
         (None, _) => return,
     };
@@ -155,7 +185,20 @@ pub(crate) fn record_continuation(txn: &mut Txn<'_>, kind: Kind, id: impl Displa
     };
     release(txn, continuation, &own);
     if origin(txn, kind, &id.to_string()).is_some_and(|it| it.credentials != credentials) {
-        record(txn, continuation, own);
+        record(txn, continuation, &own);
+        note_continuation(txn, continuation, &own);
+    } else {
+        note_continuation(txn, kind, &id.to_string());
+    }
+}
+
+fn note_continuation(txn: &mut Txn<'_>, kind: Kind, id: &str) {
+    if cluster::has(txn, Feature::NamedRights)
+        && matches!(txn.actor, Actor::Operator { .. })
+        && let Some(mut known) = origin(txn, kind, id)
+    {
+        known.continued_at = txn.now;
+        store(txn, kind, id, &known);
     }
 }
 
@@ -178,7 +221,7 @@ pub(crate) fn token_of(r: &dyn Read, kind: Kind, id: impl Display) -> String {
         ..
     } = origin(r, kind, &id.to_string()).unwrap_or_default();
     let mut tokens = access::tokens(r, Some(&operator));
-    tokens.retain(|(_, token)| !token.is_browser());
+    tokens.retain(|(_, token)| !token.stands_for_operator());
     let find = |id: &u64| tokens.iter().find(|(key, _)| credential_id(*key) == *id);
     let names = credentials
         .iter()
@@ -208,17 +251,33 @@ pub(crate) fn release_run(txn: &mut Txn<'_>, run_id: Id) {
 /// Deletes the origin of a record that has closed.
 pub(crate) fn release(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     let id = id.to_string();
-    if let Some(known) = origin(txn, kind, &id) {
-        txn.delete(&ORIGINS, (kind as u32, id.as_str()));
-        txn.delete(&ORIGINS_OF, (Text(&known.operator), kind as u32, id.as_str()));
-    }
+    release_own(txn, kind, &id);
     for (continuation, id) in continuations(txn, kind, &id) {
         release(txn, continuation, id);
     }
 }
 
+/// Deletes the origin of a record, but not the records of who has continued it.
+fn release_own(txn: &mut Txn<'_>, kind: Kind, id: &str) {
+    if let Some(known) = origin(txn, kind, id) {
+        txn.delete(&ORIGINS, (kind as u32, id));
+        txn.delete(&ORIGINS_OF, (Text(&known.operator), kind as u32, id));
+    }
+}
+
 /// Stops every record that depends on a lost right, and returns a reply that lists them.
 pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -> Reply {
+    end_after(txn, operator, loss, reason, Outcome::default())
+}
+
+/// Like [`end`]. The reply also lists what a transfer has `handled` before.
+pub(crate) fn end_after(
+    txn: &mut Txn<'_>,
+    operator: &str,
+    loss: Loss,
+    reason: &str,
+    mut handled: Outcome,
+) -> Reply {
     if !cluster::has(txn, Feature::RecordOrigins) {
         return Reply::done();
     }
@@ -237,9 +296,9 @@ pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -
         Loss::Restriction => is_beyond(r, kind, id, &origin),
         Loss::Demotion(role) => role < origin.role(),
         Loss::Token(key) => origin.credentials.contains(&credential_id(key)),
-        Loss::Certificate => !origin.credentials.iter().any(|id| valid.contains(id)),
+        Loss::Certificate => origin.handed_at == 0 && !origin.credentials.iter().any(|id| valid.contains(id)),
     };
-    let mut records = Vec::new();
+    let records = &mut handled.stopped;
     for kind in Kind::ALL {
         for id in ORIGINS_OF.suffixes(txn, (Text(operator), kind as u32), usize::MAX) {
             let id = String::from_utf8_lossy(&id);
@@ -256,13 +315,20 @@ pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -
             kind: Kind::Decision.into(),
             id: it.id.to_string(),
             detail: it.tool,
+            changed_at: 0,
         }));
     }
-    report(txn, operator, reason, records)
+    report(txn, operator, reason, handled)
 }
 
-/// Whether the present restriction of a record's maker forbids the record.
+/// Whether the present list or restriction of a record's maker forbids the record.
 fn is_beyond(r: &dyn Read, kind: Kind, id: &str, origin: &Origin) -> bool {
+    let rights = Rights::of(r, &origin.operator, Fingerprint::ZERO);
+    (rights.has_list() && objects::check_record(r, &rights, kind, id).is_err())
+        || is_outside_teams(r, kind, id, origin)
+}
+
+fn is_outside_teams(r: &dyn Read, kind: Kind, id: &str, origin: &Origin) -> bool {
     let own = teams::restriction_of(r, &origin.operator, Fingerprint::ZERO);
     let enrols = matches!(
         kind,
@@ -294,13 +360,20 @@ pub(crate) fn end_on_device(txn: &mut Txn<'_>, device_id: Id, reason: &str) -> R
         kind: Kind::Rollout.into(),
         id: id.to_string(),
         detail: name,
+        changed_at: 0,
     }));
-    report(txn, &device_id.to_string(), reason, records)
+    report(txn, &device_id.to_string(), reason, records.into())
 }
 
 fn stop(txn: &mut Txn<'_>, kind: Kind, id: &str, reason: &str) -> Option<StoppedRecord> {
     let key = id.split_once(BY).filter(|_| kind == Kind::Extension);
     let (stored, id) = (id, key.map_or(id, |(key, _)| key));
+    let has_times = cluster::has(txn, Feature::NamedRights);
+    let changed_at = if has_times {
+        transfer::last_change(txn, kind, stored)
+    } else {
+        0
+    };
     let detail = kinds::stop(txn, kind, id, reason);
     release(txn, kind, stored);
     let run = id.strip_prefix(APPROVED_RUN);
@@ -309,11 +382,17 @@ fn stop(txn: &mut Txn<'_>, kind: Kind, id: &str, reason: &str) -> Option<Stopped
         kind: kind.into(),
         id: id.to_owned(),
         detail: detail?,
+        changed_at,
     })
 }
 
-fn report(txn: &mut Txn<'_>, operator: &str, reason: &str, mut records: Vec<StoppedRecord>) -> Reply {
-    if records.is_empty() {
+/// Journals the stopped records, and returns the reply that lists them and the transferred ones.
+pub(crate) fn report(txn: &mut Txn<'_>, operator: &str, reason: &str, outcome: Outcome) -> Reply {
+    let Outcome {
+        mut transferred,
+        stopped: mut records,
+    } = outcome;
+    if records.is_empty() && transferred.is_empty() {
         return Reply::done();
     }
     let counts = Kind::ALL.into_iter().filter_map(|kind| {
@@ -324,11 +403,20 @@ fn report(txn: &mut Txn<'_>, operator: &str, reason: &str, mut records: Vec<Stop
         ("reason", reason.to_owned()),
         ("stopped", counts.collect::<Vec<_>>().join(",")),
     ];
-    txn.emit("access.work_stopped", operator, detail);
+    if !records.is_empty() {
+        txn.emit("access.work_stopped", operator, detail);
+    }
     let count = records.len() as u32;
+    let transferred_count = transferred.len() as u32;
+    transferred.truncate(limits::STOPPED_LISTED);
     records.sort_by_key(|one| matches!(one.kind(), Kind::Job | Kind::Run));
     records.truncate(limits::STOPPED_LISTED);
-    Reply::Stopped(Stopped { records, count })
+    Reply::Stopped(Stopped {
+        records,
+        count,
+        transferred,
+        transferred_count,
+    })
 }
 
 /// Gives each open record an origin when the cluster reaches feature level 5, and stops those whose operator has lost
@@ -342,7 +430,7 @@ pub(crate) fn adopt(txn: &mut Txn<'_>) {
                 credentials: chain(txn, it.token),
                 role: kind.role().into(),
                 operator: it.operator,
-                teams: None,
+                ..Origin::default()
             };
             store(txn, kind, &it.id, &origin);
             let holder = access::active(txn, &origin.operator);
@@ -357,6 +445,6 @@ pub(crate) fn adopt(txn: &mut Txn<'_>) {
         stopped.entry(operator).or_default().extend(record);
     }
     for (operator, records) in stopped {
-        report(txn, &operator, REASON, records);
+        report(txn, &operator, REASON, records.into());
     }
 }

@@ -41,7 +41,7 @@ pub use prune::next_to_prune;
 pub use release::{Readiness, readiness};
 pub(crate) use rules::{apply, stop_for};
 pub use standing::{Finding, NEVER, Repair, RevisionLink};
-pub(crate) use standing::{hold, resume_standing, retry_standing, start_standing};
+pub(crate) use standing::{hold, resume_standing, retry_standing, set_owner, start_standing};
 pub use store::{
     all, batch, by_id_prefix, by_name, input, lacks_only_absent_nodes, next_due, open, output, queued,
     rollout, selection, target, targets, totals,

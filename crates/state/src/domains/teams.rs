@@ -179,6 +179,9 @@ pub struct Restrict {
     /// The reason for the change; may be empty.
     #[prost(string, tag = "5")]
     pub reason: String,
+    /// The operator's new list of rights, expiry or pipeline. Needs feature level 7.
+    #[prost(message, optional, tag = "6")]
+    pub terms: Option<access::Terms>,
 }
 
 /// The one field of an operator or a token that holds its restriction.

@@ -17,7 +17,7 @@ pub use keys::{
 };
 pub(crate) use rules::apply;
 pub use services::{Recipient, ServiceScope, guarded, has_all, may_hold, secrets_of_bundle};
-pub(crate) use services::{check_labelling, check_renaming, field_level};
+pub(crate) use services::{check_labelling, check_renaming, field_level, secrets_lost};
 
 use bytes::Bytes;
 

@@ -9,6 +9,7 @@
 mod health;
 pub(super) mod hooks;
 mod invariants;
+mod last_rows;
 mod message;
 mod outbox;
 mod rules;
@@ -18,8 +19,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 pub(super) use health::warnings;
 pub use health::{Problem, State};
+pub use last_rows::LastRows;
 pub use message::{Body, ClassChain, Event, Item, Message, RowRange, Severity};
-pub(crate) use rules::{apply, suspend};
+pub(crate) use rules::{apply, hand_over, suspend};
 
 pub use crate::commands::notify::{Action, Command};
 use crate::journal::Cursor;
@@ -240,6 +242,9 @@ pub struct Receiver {
     /// Whether the receiver was paused because its owner lost the right to it, and not by request.
     #[prost(bool, tag = "20")]
     pub is_suspended: bool,
+    /// Set if the removal of its owner has suspended the receiver, which still gets that news.
+    #[prost(message, optional, tag = "21")]
+    pub last_rows: Option<LastRows>,
 }
 
 impl Receiver {

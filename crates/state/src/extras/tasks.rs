@@ -14,7 +14,7 @@ mod tape;
 pub use crate::commands::tasks::{Action, Command};
 pub(crate) use memory::checked as checked_memory;
 pub use memory::{FORGET, Memory, MemoryWrite, RECALL, REMEMBER, check_reader};
-pub(crate) use rules::{apply, as_owner, fail, start_for, stop_for};
+pub(crate) use rules::{apply, as_owner, check_new_owner, fail, start_for, stop_for};
 pub use tape::{Entry, Kind, link, tape};
 
 use crate::actor::Actor;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Findings, all};
-use crate::access::{self, OperatorStatus, Role};
+use crate::access::{self, OperatorStatus};
 use crate::cluster::{self, ReplicaStatus};
 use crate::identity::{CertificateKind, CertificateStatus, certificates_of};
 use crate::read::Read;
@@ -85,7 +85,7 @@ fn operators(r: &dyn Read, findings: &mut Findings) {
     let operators = all(r, &tables::OPERATORS);
     let admins = operators
         .iter()
-        .filter(|operator| operator.uses_certificates() && operator.role() == Role::Admin)
+        .filter(|operator| operator.is_lasting_admin())
         .count();
     findings.expect("there is an admin", admins > 0, || "none".to_owned());
     for operator in operators.iter().filter(|operator| operator.company.is_some()) {

@@ -122,7 +122,10 @@ fn check_one(r: &dyn Read, it: &Rollout, expected: &mut Expected, findings: &mut
         name,
     );
     let is_success = counts.succeeded > 0 && counts.succeeded == counts.total();
-    let is_true = it.state().is_open() || is_success == (it.state() == State::Succeeded);
+    let is_true = match it.state() {
+        State::Succeeded => is_success || it.has_served_without_failure(),
+        state => state.is_open() || !is_success,
+    };
     findings.expect("a rollout succeeds only if every target does", is_true, name);
 }
 

@@ -1,12 +1,16 @@
 //! Authorisation of commands. It is decided at the entry's position in the log, so an earlier revocation always wins.
 
-use crate::access::{self, Role};
+use palyra_types::rights::Permission;
+use palyra_types::rights::permissions::{ISSUE, OWN};
+
+use crate::access;
 use crate::actor::Actor;
 use crate::command::Envelope;
 use crate::identity;
-use crate::ids::{Fingerprint, Id};
+use crate::ids::Id;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
+use crate::rights::{self, Rights};
 
 /// Which actors may issue a command.
 pub(crate) enum Need {
@@ -14,14 +18,10 @@ pub(crate) enum Need {
     System,
     /// The system or a replica.
     Replica,
-    /// The system, a replica, or an operator with this role.
-    ReplicaOr(Role),
-    /// An operator with this role.
-    Role(Role),
-    /// An admin with a certificate, or with a token that may issue credentials. Used for effects that outlive a token.
-    Issuer,
-    /// An operator with this role, unless its token or session may not decide approvals.
-    Approver(Role),
+    /// The system, a replica, or an operator with this permission.
+    ReplicaOr(Permission<'static>),
+    /// An operator with this permission.
+    Right(Permission<'static>),
     /// Only the node with this device id.
     Node(Id),
     /// This node, the system, or a replica.
@@ -43,12 +43,6 @@ pub(crate) fn admit(r: &dyn Read, now: u64, envelope: &Envelope) -> Result<bool,
 
 /// Checks that an authenticated actor is authorised for the command.
 pub(crate) fn may(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
-    is_kind_for(r, envelope)?;
-    crate::teams::admit(r, &envelope.actor, &envelope.command)
-}
-
-/// Checks the actor's kind and role against the command's row in the table.
-fn is_kind_for(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
     let actor = &envelope.actor;
     let refused = || Err(Reject::new(Code::NotAllowed, [actor, &envelope.command.name()]));
     match (envelope.command.need(), actor) {
@@ -59,30 +53,16 @@ fn is_kind_for(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
         )
         | (Need::Enrol, Actor::Replica { .. } | Actor::Anonymous { .. })
         | (Need::AnyNode, Actor::Node { .. }) => Ok(()),
-        (Need::Role(role) | Need::ReplicaOr(role), Actor::Operator { name, fingerprint }) => {
-            has_role(r, name, *fingerprint, role)
-        }
-        (Need::Issuer, Actor::Operator { name, fingerprint }) => {
-            has_role(r, name, *fingerprint, Role::Admin)?;
-            access::check_issuer(r, *fingerprint)
-        }
-        (Need::Approver(role), Actor::Operator { name, fingerprint }) => {
-            has_role(r, name, *fingerprint, role)?;
-            match access::token(r, *fingerprint).filter(|token| token.no_approve) {
-                Some(token) => Err(Reject::new(Code::TokenCannotApprove, [&token.name])),
-                None => Ok(()),
-            }
+        (Need::Right(permission) | Need::ReplicaOr(permission), Actor::Operator { name, fingerprint }) => {
+            may_operator(r, &Rights::of(r, name, *fingerprint), permission, envelope)
         }
         // Refuse tokens, because a token that could obtain a certificate would bypass its own expiry and role.
         (Need::Certificate(_), Actor::Operator { fingerprint, .. }) if access::is_token_key(*fingerprint) => {
             refused()
         }
         (Need::Certificate(own), Actor::Operator { name, fingerprint }) => {
-            if own == *name {
-                Ok(())
-            } else {
-                has_role(r, name, *fingerprint, Role::Admin)
-            }
+            let permission = if own == *name { OWN } else { ISSUE };
+            may_operator(r, &Rights::of(r, name, *fingerprint), permission, envelope)
         }
         (Need::Node(own) | Need::NodeOrReplica(own), Actor::Node { device_id, .. }) => {
             if own == *device_id {
@@ -95,14 +75,17 @@ fn is_kind_for(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
     }
 }
 
-pub(crate) fn has_role(r: &dyn Read, name: &str, shown: Fingerprint, needed: Role) -> Result<(), Reject> {
-    let role = access::operator(r, name).map_or(Role::Viewer, |operator| operator.role());
-    let role = access::role_with(r, role, shown);
-    if role >= needed {
-        return Ok(());
+/// Checks the right in the command's row, then that right on the command's objects, and then their teams.
+fn may_operator(
+    r: &dyn Read,
+    rights: &Rights,
+    permission: Permission<'_>,
+    envelope: &Envelope,
+) -> Result<(), Reject> {
+    rights::decide(r, rights, permission)?;
+    // Deliberate bug for the fault harness: a right that is limited to one object applies to all.
+    if rights.has_list() && !palyra_fault::planted("rights-objects-ignored") {
+        rights::check_command(r, rights, &envelope.command)?;
     }
-    Err(Reject::new(
-        Code::RoleTooLow,
-        [&name, &role.as_str(), &needed.as_str()],
-    ))
+    crate::teams::admit(r, rights, &envelope.command)
 }

@@ -141,6 +141,7 @@ impl Command {
             crate::vault::field_level(self),
             crate::teams::field_level(self),
             access::owner::field_level(self),
+            access::field_level(self),
             Feature::BoundApprovals.level_if(self.binds_or_limits_approvals()),
             Feature::PolicyDecisions.level_if(policy::has_policy_decision(self)),
         ];

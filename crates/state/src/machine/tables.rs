@@ -48,6 +48,12 @@ tables! {
     0x13 TIME_CORRECTIONS "time_corrections": crate::clock::Corrections;
     /// The latest drill.
     0x14 DRILL "drill": cluster::Drill;
+    /// The names of the active operators who have an expiry. From feature level 7.
+    0x15 OPERATORS_EXPIRING "operators_expiring": Present;
+    /// The hashes of the ID tokens that pipelines have exchanged. From feature level 7.
+    0x16 ID_TOKENS "id_tokens": Present;
+    /// When each of [`ID_TOKENS`] expires, by (operator, hash).
+    0x17 ID_TOKENS_OF "id_tokens_of": u64;
     /// Operators by name.
     0x18 OPERATORS "operators": access::Operator;
     /// Tokens by key.

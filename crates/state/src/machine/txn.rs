@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
+use palyra_types::rights::Permission;
 use prost::Message;
 
 use crate::actor::Actor;
@@ -106,9 +107,9 @@ impl<'a> Txn<'a> {
         });
     }
 
-    /// Whether an admin, or a token with that role, sent the command.
-    pub(crate) fn is_by_admin(&self) -> bool {
-        Principal::of(self, self.actor).is_some_and(|it| it.role() == access::Role::Admin)
+    /// Whether the actor is an operator with this permission.
+    pub(crate) fn may(&self, permission: Permission<'_>) -> bool {
+        crate::rights::may(self, self.actor, permission)
     }
 
     /// The name of the API token that sent the command, from feature level 6. Every row of the entry records it.
@@ -116,7 +117,20 @@ impl<'a> Txn<'a> {
         let is_named =
             access::is_token_key(self.actor.credential()) && cluster::has(self, Feature::CallerRights);
         let who = is_named.then(|| Principal::of(self, self.actor))??;
-        Some(who.token).filter(|token| !token.is_empty())
+        if !who.token.is_empty() {
+            return Some(who.token);
+        }
+        let token = access::token(self, self.actor.credential())?;
+        token.is_of_pipeline.then_some(token.name)
+    }
+
+    /// The name under which the actor's API token owns what it makes. It is empty for a person, and below feature
+    /// level 7, where approvals and devices name only the operator.
+    pub(crate) fn owning_token(&self) -> String {
+        if !access::is_token_key(self.actor.credential()) || !cluster::has(self, Feature::NamedRights) {
+            return String::new();
+        }
+        Principal::of(self, self.actor).unwrap_or_default().token
     }
 
     /// Records an event about one device, with its name unless that is empty. Equal events of one entry share a row,

@@ -48,6 +48,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         binding: None,
         note: String::new(),
         teams: None,
+        ..Default::default()
     };
     add(all, "record.approval", &approval);
     let grant = Grant {

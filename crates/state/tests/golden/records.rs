@@ -114,6 +114,7 @@ fn cluster_records(all: &mut BTreeMap<String, Vec<u8>>) {
         removed_at: 2,
         company: None,
         restriction: None,
+        ..Default::default()
     };
     add(all, "record.operator", &operator);
     let company = Some(crate::kit::commands::company_sign_in("7", "alice", "").identity);

@@ -15,6 +15,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         credentials: vec![1, 2],
         role: 2,
         teams: None,
+        ..Default::default()
     };
     add(all, "record.origin", &origin);
     all.insert(text("key.origin_of"), ORIGINS_OF.key((Text("ann"), 3u32, "tick")));
@@ -22,10 +23,12 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         kind: kind.into(),
         id: text(kind.as_str()),
         detail: text(kind.outcome()),
+        ..Default::default()
     });
     let reply = Some(Reply::Stopped(Stopped {
         records: records[..10].to_vec(),
         count: 11,
+        ..Default::default()
     }));
     add(all, "reply.stopped", &Accepted { reply });
     for record in &records[10..] {

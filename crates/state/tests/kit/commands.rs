@@ -131,6 +131,7 @@ pub fn add_operator(name: &str, role: access::Role) -> access::AddOperator {
         role: role as i32,
         certificate: certificate(name),
         restriction: None,
+        terms: None,
     }
 }
 
@@ -154,6 +155,7 @@ pub fn create_token(name: &str, ttl_ms: u64) -> access::CreateToken {
         connect: false,
         shared_ownership: false,
         restriction: None,
+        allow: None,
     }
 }
 

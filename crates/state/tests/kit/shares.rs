@@ -31,6 +31,7 @@ pub fn remove(name: &str) -> RemoveOperator {
     RemoveOperator {
         name: name.to_owned(),
         reason: "left".to_owned(),
+        transfer: None,
     }
 }
 

@@ -9,11 +9,11 @@ use palyra_control::{Caller, Control, Error};
 use palyra_proto::deployment::v1 as wire;
 use palyra_proto::rollout::v1::RolloutSpec;
 use palyra_proto::vault::v1::{ServiceScope, SetSecretRequest};
-use palyra_state::access::Role;
 use palyra_state::blobs::{CommitBlob, Holder};
 use palyra_state::bundles::{Content, INSTALL, Part, Push};
 use palyra_state::cluster::RaiseFeatureLevel;
 use palyra_state::nodes::{Capability, Effect, Label, Register};
+use palyra_state::rights::permissions;
 use palyra_state::{Actor, Digest, limits};
 
 use super::host::catalog::VERSIONS;
@@ -47,7 +47,7 @@ where
         let (at, invoked) = (cluster.any_member(), cluster.history.borrow_mut().tick());
         let (peer, call) = (commands::operator_peer(&cluster.papers), call.clone());
         let answer = cluster.call(at, |control| async move {
-            let caller = control.admit_operator(&peer, Role::Admin)?;
+            let caller = control.admit_operator(&peer, permissions::CONFIGURE)?;
             call(control, caller).await
         });
         let (outcome, output) = match answer.await.filter(|_| !cluster.bus.loses_answer()) {

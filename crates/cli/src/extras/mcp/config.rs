@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use palyra_client::context::write_setting;
 use palyra_client::{ApiTrust, Class, Client, ConnectOptions, Endpoints, Token, wall_ms};
-use palyra_proto::access::v1::CreateTokenRequest;
+use palyra_proto::access::v1::{CreateTokenRequest, TokenInfo};
 use palyra_proto::node::v1::GetNodeRequest;
 use palyra_types::Feature;
 use serde_json::{Value, json};
@@ -18,11 +18,11 @@ use serde_json::{Value, json};
 use crate::nouns::approval::require_binding;
 use crate::shared::bearer::{parse_endpoints, read_authorities};
 use crate::shared::failure::{Failure, Result};
-use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::time::{Moment, millis, parse_limit};
 use crate::shared::output::{note, pretty};
 use crate::shared::session::Session;
+use crate::shared::{features, rights};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Spelling {
@@ -52,6 +52,8 @@ pub(crate) struct Options {
     /// The token's role. A viewer's assistant can only read
     #[arg(long, value_parser = ["operator", "viewer"], ignore_case = true, default_value = "operator")]
     role: String,
+    #[command(flatten)]
+    rights: rights::Allow,
     /// The token's lifetime, at most one year
     #[arg(long, value_parser = parse_limit, value_name = "DURATION", default_value = "30d")]
     ttl: Duration,
@@ -202,6 +204,25 @@ fn spell(spelling: Spelling, server: &Value) -> Result<String> {
     }
 }
 
+/// Says what the token in the configuration may do.
+fn describe(token: &TokenInfo) {
+    let rights = match token.allow.as_slice() {
+        [] => token.role.clone(),
+        listed => format!("may only {}", listed.join(",")),
+    };
+    note(&format!(
+        "this contains the token {name} ({rights}, cannot approve, expires {}); keep it out of version control. To \
+         end it: palyra token revoke {name}",
+        Moment(token.expires_at_ms).to_text(wall_ms()),
+        name = token.name,
+    ));
+    if token.allow.is_empty() && token.role == "operator" {
+        note(
+            "the token can also deploy and revoke machines. To give it less, add --allow read,results,jobs,runs,memory",
+        );
+    }
+}
+
 pub(super) async fn print(global: &Global, options: Options, capabilities: &[String]) -> Result {
     let role = options.role.to_lowercase();
     if role == "viewer" && !capabilities.is_empty() {
@@ -212,6 +233,7 @@ pub(super) async fn print(global: &Global, options: Options, capabilities: &[Str
     }
     let session = global.open()?;
     require_binding(&session.client, "palyra mcp config").await?;
+    rights::require(&session.client, options.rights.is_given(), "--allow").await?;
     for capability in capabilities {
         check_capability(&session.client, capability).await?;
     }
@@ -227,6 +249,7 @@ pub(super) async fn print(global: &Global, options: Options, capabilities: &[Str
         shared_ownership: false,
         teams: Vec::new(),
         work_only: false,
+        allow: options.rights.allow.clone(),
     };
     let created = session
         .client
@@ -243,6 +266,9 @@ pub(super) async fn print(global: &Global, options: Options, capabilities: &[Str
     if !token.no_approve {
         return Err(features::too_old(Feature::BoundApprovals, "palyra mcp config"));
     }
+    if options.rights.is_given() && token.allow.is_empty() {
+        return Err(features::too_old(Feature::NamedRights, "--allow"));
+    }
     let ca = try_token(&created.secret, &endpoints, &file).await?;
     let server = match options.transport {
         Transport::Stdio => stdio_server(&created.secret, &endpoints, ca, capabilities)?,
@@ -251,13 +277,7 @@ pub(super) async fn print(global: &Global, options: Options, capabilities: &[Str
     global
         .out()
         .write(&format!("{}\n", spell(options.client, &server)?.trim_end()))?;
-    note(&format!(
-        "this contains the token {name} ({}, cannot approve, expires {}); keep it out of version control. To end it: \
-         palyra token revoke {name}",
-        token.role,
-        Moment(token.expires_at_ms).to_text(wall_ms()),
-        name = token.name,
-    ));
+    describe(&token);
     if let (Transport::Http, Some(ca)) = (options.transport, ca) {
         let ca = ca.display();
         note(&format!(

@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::shared::output::Record;
 use crate::shared::output::table::{Field, column, or_dash, text, wide};
 use crate::shared::output::time::Moment;
+use crate::shared::rights::credential;
 
 /// The state of an approval that awaits a decision.
 pub(crate) const PENDING: &str = "pending";
@@ -32,9 +33,13 @@ pub(crate) struct ApprovalView {
     rollout: String,
     session: String,
     requested_by: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    requested_by_token: String,
     requested_at: Moment,
     expires_at: Moment,
     decided_by: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    decided_by_token: String,
     decided_at: Moment,
     reason: String,
     scope: String,
@@ -95,6 +100,8 @@ impl From<ApprovalInfo> for ApprovalView {
             requested_at: Moment(info.requested_at_ms),
             expires_at: Moment(info.expires_at_ms),
             decided_by: info.decided_by,
+            requested_by_token: info.requested_by_token,
+            decided_by_token: info.decided_by_token,
             decided_at: Moment(info.decided_at_ms),
             reason: info.reason,
             scope: info.scope,
@@ -192,7 +199,9 @@ impl ApprovalView {
     pub(crate) fn facts(&self) -> Vec<(&str, String)> {
         let now = wall_ms();
         let choices = self.options.iter().map(|option| self.choice(option));
-        let decided = self.decided_at.by(&self.decided_by, now);
+        let decided = self
+            .decided_at
+            .by(&credential(&self.decided_by, &self.decided_by_token), now);
         let good = match (self.scope.as_str(), self.standing) {
             ("session" | "timeboxed", true) => {
                 format!("{}, until {}", self.further_runs(), self.valid_until.to_text(now))
@@ -203,7 +212,7 @@ impl ApprovalView {
         let mut facts = self.request();
         facts.extend([
             ("risk", self.risk.clone()),
-            ("by", self.requested_by.clone()),
+            ("by", credential(&self.requested_by, &self.requested_by_token)),
             ("tool", self.tool.clone()),
             ("session", self.session.clone()),
             self.about(),
@@ -264,7 +273,7 @@ impl ApprovalView {
 impl Record for ApprovalView {
     const COLUMNS: &'static [Field<Self>] = &[
         text("ASKED").cell(|row, _| row.title.clone()),
-        text("BY").cell(|row, _| row.requested_by.clone()),
+        text("BY").cell(|row, _| credential(&row.requested_by, &row.requested_by_token)),
         column("RISK").cell(|row, _| row.risk.clone()),
         column("STATE").cell(|row, _| row.state.clone()),
         column("EXPIRES").cell(|row, now| or_dash(row.waits().then(|| row.expires_at.to_text(now)))),
@@ -272,7 +281,7 @@ impl Record for ApprovalView {
         wide("SINCE").cell(|row, now| row.requested_at.to_text(now)),
         wide("SUBJECT").cell(|row, _| row.subject.clone()),
         wide("SCOPE").cell(|row, _| row.scope.clone()),
-        wide("DECIDED BY").cell(|row, _| row.decided_by.clone()),
+        wide("DECIDED BY").cell(|row, _| credential(&row.decided_by, &row.decided_by_token)),
         wide("SUBJECT ID").cell(|row, _| row.subject_id.clone()),
         wide("REASON").cell(|row, _| row.reason.clone()),
     ];

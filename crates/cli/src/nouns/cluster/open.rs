@@ -175,6 +175,7 @@ async fn repeat(client: &Client, target: Target) -> std::result::Result<Option<u
                 request_id,
                 name,
                 reason,
+                ..access::RemoveOperatorRequest::default()
             };
             Ok(client.remove_operator(request).await?.stopped_count)
         }

@@ -136,6 +136,18 @@ impl Set {
         Ok(())
     }
 
+    /// The parts of the spec that the user has given, and that are not copied from the latest revision.
+    fn stated(&self) -> wire::StatedParts {
+        let for_some = self.set_for.iter().chain(&self.unset_for).skip(1).step_by(2);
+        let typed = self.settings.iter().chain(&self.unset).chain(for_some);
+        let key = |text: &String| text.split('=').next().unwrap_or_default().trim().to_owned();
+        wire::StatedParts {
+            all: self.replace,
+            version: self.bundle.is_some(),
+            settings: typed.map(key).collect(),
+        }
+    }
+
     pub(super) async fn run(&self, global: &Global, client: &Client) -> Result {
         let request = wire::GetDeploymentRequest {
             name: self.which.name.clone(),
@@ -155,6 +167,7 @@ impl Set {
                 reason: self.which.reason.clone(),
                 dry_run: seen.is_none(),
                 expected_revision: Some(stored.revision),
+                stated: Some(self.stated()),
             };
             Ok(client.set_deployment(request).await?)
         };

@@ -72,6 +72,9 @@ const REVISIONS: &[Field<wire::RevisionInfo>] = &[
     column("STATE").cell(|it, _| it.state.clone()),
     column("CREATED").cell(|it, now| Moment(it.created_at_ms).to_text(now)),
     column("BY").cell(|it, _| it.by.clone()),
+    column("TRANSFERRED TO")
+        .if_filled()
+        .cell(|it, _| it.transferred_to.clone()),
     column("FAILED").cell(|it, _| if it.failed { "yes" } else { "" }.to_owned()),
     wide("SECRETS").cell(|it, _| it.secrets.join(" ")),
     text("CHANGES").cell(|it, _| it.changes.join(", ")),

@@ -2,6 +2,7 @@
 
 mod disks;
 mod public;
+mod tokens;
 mod work;
 mod zones;
 
@@ -32,6 +33,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("disk-space", disks::space),
     ("open-files", open_files),
     ("certificates", certificates),
+    ("tokens", tokens::check),
     ("backups", backups),
     ("telemetry", telemetry),
 ];

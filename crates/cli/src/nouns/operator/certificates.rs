@@ -7,6 +7,7 @@ use palyra_client::{Class, Client, wall_ms};
 use palyra_proto::access::v1::{ListOperatorsRequest, OperatorInfo, RevokeCertificateRequest};
 use serde::Serialize;
 
+use super::terms::{self, TermsView};
 use crate::shared::endings;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
@@ -100,6 +101,8 @@ struct OperatorDetails {
     teams: Vec<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     work_only: bool,
+    #[serde(flatten)]
+    terms: TermsView,
     certificates: Vec<CertificateView>,
 }
 
@@ -123,6 +126,8 @@ pub(crate) async fn show(global: &Global, client: &Client, name: String) -> Resu
         Failure::local(Class::NotFound, message, "palyra operator ls")
     })?;
     let now = wall_ms();
+    let terms = TermsView::of(&found);
+    let term_facts = terms::facts(&found);
     let certificates: Vec<CertificateView> = found
         .certificates
         .into_iter()
@@ -150,16 +155,18 @@ pub(crate) async fn show(global: &Global, client: &Client, name: String) -> Resu
         status: found.status,
         teams: found.teams,
         work_only: found.work_only,
+        terms,
         certificates,
     };
     let [limit, work_only] = crate::shared::teams::facts(&view.teams, view.work_only);
-    let facts = [
+    let mut facts = vec![
         ("operator", view.name.clone()),
         ("role", view.role.clone()),
         limit,
         work_only,
-        ("status", view.status.clone()),
-        ("certificates", lines.join("\n")),
     ];
+    facts.extend(term_facts);
+    facts.push(("status", view.status.clone()));
+    facts.push(("certificates", lines.join("\n")));
     global.out().one(&view, answer.read.into(), &facts)
 }

@@ -1,19 +1,21 @@
-//! `palyra operator set`: changes an operator's teams, or limits them to work.
+//! `palyra operator set`: changes an operator's teams, rights, expiry or pipeline.
 
 use clap::{ArgGroup, Args};
-use palyra_client::Client;
+use palyra_client::{Client, wall_ms};
 use palyra_proto::access::v1::SetOperatorRequest;
 
+use super::terms::Terms;
 use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
 use crate::shared::output::note;
-use crate::shared::{stopped, teams};
+use crate::shared::output::time::Moment;
+use crate::shared::{rights, stopped, teams};
 
 /// The options of `palyra operator set`. What they leave out stays as it is.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true).args(
-    ["teams", "work_only", "all_teams", "no_work_only"]
+    ["teams", "work_only", "all_teams", "no_work_only", "allow", "all_rights", "expires", "issuer"]
 ))]
 pub(crate) struct Set {
     /// The operator's name
@@ -26,6 +28,11 @@ pub(crate) struct Set {
     /// End the limit to work
     #[arg(long, conflicts_with = "work_only")]
     no_work_only: bool,
+    #[command(flatten)]
+    terms: Terms,
+    /// End the limit to a list of rights
+    #[arg(long, conflicts_with = "allow")]
+    all_rights: bool,
     /// The reason, recorded in the journal
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
@@ -36,6 +43,8 @@ pub(crate) struct Set {
 impl Set {
     pub(super) async fn run(self, global: &Global, client: &Client) -> Result {
         teams::require(client, true).await?;
+        self.terms.require(client).await?;
+        rights::require(client, self.all_rights, "--all-rights").await?;
         let work_only = self.restriction.work_only;
         let request = SetOperatorRequest {
             request_id: global.request_id(),
@@ -44,6 +53,10 @@ impl Set {
             all_teams: self.all_teams,
             work_only: (work_only || self.no_work_only).then_some(work_only),
             reason: self.reason,
+            pipeline: self.terms.pipeline()?,
+            expires_at_ms: self.terms.expires.map(|moment| moment.0),
+            allow: self.terms.rights.allow,
+            all_rights: self.all_rights,
         };
         if self.dry_run.is_on {
             return dry_run::show(global, client, Change::Operator(request)).await;
@@ -51,9 +64,16 @@ impl Set {
         let answer = client.set_operator(request).await?;
         let it = answer.operator.unwrap_or_default();
         teams::note_new(&answer.new_teams);
-        match teams::cell(&it.teams, it.work_only).as_str() {
+        match rights::cell(&it.teams, it.work_only, &it.allow).as_str() {
             "" => note(&format!("{} has no limit now", it.name)),
             limits => note(&format!("{} is now limited to: {limits}", it.name)),
+        }
+        if it.expires_at_ms != 0 {
+            note(&format!(
+                "{} expires {}",
+                it.name,
+                Moment(it.expires_at_ms).to_text(wall_ms())
+            ));
         }
         if it.company.is_some() {
             note("warning: at their next sign-in, their company groups set the limits again");

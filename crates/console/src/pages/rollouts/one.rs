@@ -4,7 +4,6 @@
 //! filter by state can make the replica scan all targets.
 
 use palyra_proto::rollout::v1::{GetRolloutResponse, RolloutInfo, RolloutSpec};
-use palyra_types::Role;
 use palyra_types::duration;
 use palyra_types::limits::rollouts::IN_FLIGHT;
 
@@ -72,7 +71,7 @@ pub(in crate::pages) async fn page(visit: &Visit<'_>, key: &str, view: &Params) 
 /// Shows the state, and the actions that apply to it.
 fn head(visit: &Visit<'_>, rollout: &RolloutInfo) -> Line {
     let owner = rollout.owner.split('/').next().unwrap_or_default();
-    let is_foreign = visit.role < Role::Admin && owner != visit.operator;
+    let is_foreign = !visit.overrides_owners && owner != visit.operator;
     let button = |action: &Action| action.button(visit, &rollout.id);
     let owned = |action| button(action).off_if(is_foreign, &format!("only {owner} or an admin may do this"));
     let [pause, resume, retry, cancel] = applicable(rollout);

@@ -6,6 +6,8 @@
 use palyra_proto::blob::v1 as wire;
 use palyra_state::blobs::{self, Blob, CommitBlob, Holder, RecordDownload};
 use palyra_state::policy::Principal;
+use palyra_state::rights;
+use palyra_state::rights::permissions::UPLOAD;
 use palyra_state::{Code, Digest, Feature, Read, Reject};
 
 use crate::base::caller::Caller;
@@ -120,11 +122,9 @@ impl Control {
         .into();
         self.await_level(&command).await?;
         let (view, _) = self.read(None).await?;
-        if let Caller::Operator { name, role, .. } = caller
-            && is_viewer(caller)
-        {
-            let reject = Reject::new(Code::RoleTooLow, [name, &role.as_str(), &"operator"]);
-            return Err(self.refused(&caller.actor(), reject));
+        if matches!(caller, Caller::Operator { .. }) {
+            let decided = rights::require(&view, &caller.actor(), UPLOAD);
+            decided.map_err(|reject| self.refused(&caller.actor(), reject))?;
         }
         // Apply repeats this check when the upload is committed.
         let checked = blobs::check_upload(&view, &caller.actor(), holder, digest, size);

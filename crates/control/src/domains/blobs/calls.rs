@@ -7,7 +7,6 @@ use std::ops::ControlFlow;
 
 use palyra_proto::blob::v1 as wire;
 use palyra_proto::common::v1::PageInfo;
-use palyra_state::access::Role;
 use palyra_state::blobs::{self, Blob, Holder, RemoveBlob, SetQuota};
 use palyra_state::shares::Pool;
 use palyra_state::{Code, Digest, Read, Reject, Reply};
@@ -16,6 +15,7 @@ use super::access::{normalised, parse_digest};
 use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
 use crate::base::pages::page_size;
+use crate::base::viewer::is_viewer;
 use crate::control::Control;
 
 /// The most references that a response lists for one blob.
@@ -213,20 +213,20 @@ fn with_prefix(view: &dyn Read, typed: &str, after: Option<Digest>) -> Result<Ve
 /// Describes a blob with the references that the caller may see. Returns `None` if there are none.
 fn info(view: &dyn Read, caller: &Caller, blob: &Blob) -> Option<wire::BlobInfo> {
     let who = palyra_state::policy::Principal::of(view, &caller.actor())?;
-    let role = &who.role();
-    if *role != Role::Admin && !blobs::may_see(view, &who, blob.digest) {
+    let sees_all = who.overrides_owners() && !is_viewer(caller);
+    if !sees_all && !blobs::may_see(view, &who, blob.digest) {
         return None;
     }
     let (mut references, mut more_references, mut last_expiry) = (Vec::new(), 0, 0);
     blobs::visit_references(view, blob.digest, &mut |it| {
-        let is_own = *role > Role::Viewer && it.owner == who.operator && it.is_owned_by(view, &who);
+        let is_own = !who.is_read_only() && it.owner == who.operator && it.is_owned_by(view, &who);
         let is_shown = |label: &str| {
             label
                 .split_once('@')
                 .and_then(|it| palyra_state::bundles::owner(view, it.0))
         };
         let is_of_bundle = matches!(&it.holder, Holder::Bundle(label) if is_shown(label).is_some());
-        if !(*role == Role::Admin || is_own || is_of_bundle) {
+        if !(sees_all || is_own || is_of_bundle) {
             return ControlFlow::Continue(());
         }
         last_expiry = last_expiry.max(if it.expires_at == 0 {

@@ -9,8 +9,9 @@ use palyra_pki::moment::apart;
 use palyra_pki::{Keyring, Purpose, layout};
 use palyra_platform as platform;
 use palyra_proto::backup::v1 as wire;
-use palyra_state::access::Role;
 use palyra_state::backup::{self, Backup, Schedule, Step};
+use palyra_state::rights::areas;
+use palyra_state::rights::permissions::CONFIGURE;
 use palyra_state::{Envelope, Feature, Id, Position, Read, ca, cluster, limits, vault};
 
 use crate::base::caller::{Answers, Caller, Origin};
@@ -121,7 +122,7 @@ impl Control {
         origin: Origin,
         _: wire::SaveBackupRequest,
     ) -> Result<Answers<wire::SaveBackupResponse>, Error> {
-        let caller = self.admit_operator(&origin.peer, Role::Admin)?;
+        let caller = self.admit_operator(&origin.peer, CONFIGURE.on(areas::BACKUPS))?;
         let writer = self
             .backup_writer()
             .get()

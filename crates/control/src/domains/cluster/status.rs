@@ -108,6 +108,10 @@ impl Control {
                 .chain(crate::domains::work::shares::place_warnings(&view))
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(expiry::warnings(&view, self.ca_time(&view)))
+                .chain(crate::domains::identity::terms::expiry_warnings(
+                    &view,
+                    self.now_ms(&view),
+                ))
                 .chain(self.replica_warnings(&view, &replicas))
                 .chain(retention::warnings(&view, self.now_ms(&view)))
                 .collect(),

@@ -1,16 +1,18 @@
-//! Handlers that list, add and remove operators, identify the caller, and recover admin access.
+//! Handlers that list and add operators, identify the caller, and recover admin access.
 
 use palyra_pki::{PeerIdentity, Role as CertificateRole, TrustBundle};
 use palyra_proto::access::v1 as wire;
-use palyra_state::access::{self, AddOperator, Operator, RecoverAdmin, RemoveOperator};
+use palyra_state::access::{self, AddOperator, AddService, Operator, RecoverAdmin, Role, Terms};
 use palyra_state::identity::{self, CertificateKind};
 use palyra_state::teams::Teams;
-use palyra_state::{Feature, Fingerprint, Reply, cluster};
+use palyra_state::{Feature, Fingerprint, Id, Reply, cluster};
 
+use super::terms::{list_entries, pipeline_info, terms_of};
+use super::tokens::parse_role;
 use crate::base::caller::Caller;
 use crate::base::convert::millis;
 use crate::base::error::Error;
-use crate::base::limits::{ENFORCE_WAIT, OPERATOR_TTL_MAX_MS};
+use crate::base::limits::OPERATOR_TTL_MAX_MS;
 use crate::base::{convert, teams};
 use crate::control::{Control, Receipt, Written};
 use crate::domains::identity::pairing::requests::chain_of;
@@ -73,7 +75,7 @@ impl Control {
                     !teams.names().is_empty()
                 });
                 let is_active = it.status() == access::OperatorStatus::Active;
-                (is_active && (is_colleague || it.role() == access::Role::Admin)).then(|| operator_info(it))
+                (is_active && (is_colleague || it.role() == Role::Admin)).then(|| operator_info(it))
             }
             _ => Some(with_certificates(&view, it)),
         };
@@ -93,7 +95,15 @@ impl Control {
         request: wire::AddOperatorRequest,
     ) -> Result<wire::AddOperatorResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
-        let role = crate::domains::identity::tokens::parse_role(&request.role)?;
+        let expires_at = Some(request.expires_at_ms).filter(|at| *at != 0);
+        let terms = terms_of(&request.allow, false, expires_at, request.pipeline.clone())?;
+        let role = match terms.as_ref().and_then(|terms| terms.allow.as_ref()) {
+            Some(list) if request.role.is_empty() => list.role(),
+            _ => parse_role(&request.role)?,
+        };
+        if request.service || request.pipeline.is_some() {
+            return Box::pin(self.add_service(caller, request_id, request, role, terms)).await;
+        }
         let ttl_ms = if request.ttl_ms == 0 {
             millis(self.timings().operator_validity)
         } else {
@@ -113,6 +123,7 @@ impl Control {
             role: role as i32,
             certificate,
             restriction: teams::restriction(&request.teams, request.work_only)?,
+            terms,
         };
         let new_teams = self.new_teams(teams::parse(&request.teams)?.as_ref()).await?;
         let written = self.propose(request_id, caller.actor(), command).await?;
@@ -123,7 +134,44 @@ impl Control {
             chain: convert::chain(chain),
             roots: trust.roots().iter().map(|root| root.to_vec().into()).collect(),
             write: Some(written.info),
+            operator: self.operator_named(&request.name),
         })
+    }
+
+    async fn add_service(
+        &self,
+        caller: &Caller,
+        request_id: Id,
+        request: wire::AddOperatorRequest,
+        role: Role,
+        terms: Option<Terms>,
+    ) -> Result<wire::AddOperatorResponse, Error> {
+        if !request.csr.is_empty() || request.ttl_ms != 0 {
+            return Err(Error::invalid(
+                "csr",
+                "a service has no certificate",
+                "leave out csr and ttl_ms",
+            ));
+        }
+        let command = AddService {
+            name: request.name.clone(),
+            role: role as i32,
+            restriction: teams::restriction(&request.teams, request.work_only)?,
+            terms,
+        };
+        let new_teams = self.new_teams(teams::parse(&request.teams)?.as_ref()).await?;
+        let written = self.write(request_id, caller.actor(), command).await?;
+        Ok(wire::AddOperatorResponse {
+            new_teams,
+            write: Some(written.info),
+            operator: self.operator_named(&request.name),
+            ..wire::AddOperatorResponse::default()
+        })
+    }
+
+    pub(super) fn operator_named(&self, name: &str) -> Option<wire::OperatorInfo> {
+        let record = self.replica().look(|state| access::operator(state, name));
+        record.map(operator_info)
     }
 
     /// Returns the recorded certificate chain of a new operator. A retried request signs a second certificate that is
@@ -187,40 +235,6 @@ impl Control {
         })
     }
 
-    /// Removes an operator, and waits up to ten seconds for all replicas to close its connections.
-    ///
-    /// The state machine rejects an unknown operator and the last admin.
-    pub async fn remove_operator(
-        &self,
-        caller: &Caller,
-        request: wire::RemoveOperatorRequest,
-    ) -> Result<wire::RemoveOperatorResponse, Error> {
-        let request_id = self.request_id(&request.request_id)?;
-        let name = request.name.as_str();
-        let command = RemoveOperator {
-            name: name.to_owned(),
-            reason: request.reason,
-        };
-        let written = self.propose(request_id, caller.actor(), command).await?;
-        // Do not wait when operators remove themselves: this call uses one of the connections to be closed.
-        if !matches!(caller, Caller::Operator { name: own, .. } if own == name) {
-            let (_, pending) = self.enforce_everywhere(written.index, name, ENFORCE_WAIT).await;
-            if !pending.is_empty() {
-                tracing::warn!(
-                    operator = name,
-                    ?pending,
-                    "not every replica has closed the operator's connections"
-                );
-            }
-        }
-        let (stopped, stopped_count) = self.stopped(&written);
-        Ok(wire::RemoveOperatorResponse {
-            write: Some(written.info),
-            stopped,
-            stopped_count,
-        })
-    }
-
     /// Returns the records (such as jobs) that a removal or revocation stopped, and their count. Below feature level 5
     /// nothing is stopped, and the count is `None`, so that clients can tell this from a count of 0.
     pub(crate) fn stopped(&self, written: &Written) -> (Vec<wire::StoppedRecord>, Option<u32>) {
@@ -243,6 +257,7 @@ pub(crate) fn stopped_info(one: &palyra_state::rights::StoppedRecord) -> wire::S
         id: one.id.clone(),
         outcome: one.kind().outcome().to_owned(),
         detail: one.detail.clone(),
+        changed_at_ms: one.changed_at,
     }
 }
 
@@ -266,12 +281,16 @@ pub(super) fn operator_info(operator: Operator) -> wire::OperatorInfo {
     wire::OperatorInfo {
         teams,
         work_only,
+        allow: list_entries(operator.allow.as_ref()),
+        expires_at_ms: operator.expires_at,
+        service: operator.is_service,
         role: operator.role().as_str().to_owned(),
         status: operator.status().as_str().to_owned(),
         name: operator.name,
         created_at_ms: operator.created_at,
         created_by: operator.created_by,
         certificates: Vec::new(),
+        pipeline: operator.pipeline.map(pipeline_info),
         company: operator.company.map(|person| wire::CompanyIdentity {
             issuer: person.issuer,
             subject: person.subject,

@@ -8,9 +8,10 @@ use std::sync::atomic::Ordering;
 
 use palyra_pki::{PeerIdentity, Role as CertificateRole};
 use palyra_platform as platform;
-use palyra_state::access::{self, OperatorStatus, Role};
+use palyra_state::access::{self, Role};
 use palyra_state::identity::{self, Certificate, CertificateKind, CertificateStatus, DeviceStatus};
-use palyra_state::teams::{self, Restriction};
+use palyra_state::rights::{Permission, Rights};
+use palyra_state::teams::{self, Teams};
 use palyra_state::{Code, Fingerprint, Id, Read, Reject, backup};
 
 use crate::base::caller::{Access, Caller, ForTeams};
@@ -22,61 +23,104 @@ use crate::components::registry::Entry;
 use crate::control::Control;
 
 impl Control {
-    /// Admits an operator whose role is at least `needed`, or returns the reason for refusing.
+    /// Admits an operator who has a permission, or returns the reason for refusing.
     ///
     /// Fails with [`Error::Stale`] if this replica may have missed a revocation. An operator who is limited to teams
     /// passes only on the handle that [`Control::admit_call`] has returned for them.
-    pub fn admit_operator(&self, peer: &PeerIdentity, needed: Role) -> Result<Caller, Error> {
+    pub fn admit_operator(
+        &self,
+        peer: &PeerIdentity,
+        permission: Permission<'static>,
+    ) -> Result<Caller, Error> {
         self.check_fresh()?;
-        let caller = self.operator_of(peer, needed)?;
-        self.check_teams(&caller).map(|()| caller)
+        let rights = self.authorise(peer, Access::view(permission))?;
+        self.check_own_teams(&rights.operator().name, rights.teams())?;
+        Ok(Caller::of(&rights))
     }
 
     /// Admits an operator to a call, and returns the handle that serves it with the records of their teams.
     pub fn admit_call(&self, peer: &PeerIdentity, access: Access) -> Result<(Control, Caller), Error> {
         self.check_fresh()?;
-        self.admit_local_call(peer, access)
+        let rights = self.authorise(peer, access)?;
+        self.note_use(&rights, access.permission);
+        Ok(self.serving(&rights, access))
     }
 
-    /// Like [`Control::admit_call`], without the staleness check.
+    /// Like [`Control::admit_call`], without the staleness check. It does not count as a use of the right.
     pub fn admit_local_call(&self, peer: &PeerIdentity, access: Access) -> Result<(Control, Caller), Error> {
         self.check_not_in_drill()?;
-        let caller = self.operator_of(peer, access.role)?;
-        let restriction = self.restriction_of(&caller);
-        access.check(peer.id.id(), &restriction)?;
-        let teams = restriction.teams.filter(|_| access.teams == ForTeams::View);
-        Ok((self.within(teams), caller))
+        Ok(self.serving(&self.authorise(peer, access)?, access))
     }
 
-    /// Returns the limits of an admitted caller beyond those of the role.
+    /// The rights of a credential that has been authenticated, from local state.
     #[must_use]
-    pub fn restriction_of(&self, caller: &Caller) -> Restriction {
-        match caller {
-            Caller::Operator {
-                name,
-                role,
-                fingerprint,
-            } if *role < Role::Admin => self
-                .replica()
-                .look(|state| teams::restriction_of(state, name, *fingerprint)),
-            _ => Restriction::default(),
-        }
+    pub fn rights_of(&self, peer: &PeerIdentity) -> Rights {
+        self.replica()
+            .look(|state| Rights::of(state, peer.id.id(), fingerprint(peer)))
+    }
+
+    /// Decides whether these rights allow a call, for a page that offers it.
+    pub fn check_access(&self, rights: &Rights, access: Access) -> Result<(), Reject> {
+        self.replica().look(|state| access.check(state, rights))
+    }
+
+    fn serving(&self, rights: &Rights, access: Access) -> (Control, Caller) {
+        let teams = rights.teams().filter(|_| access.teams == ForTeams::View);
+        (self.within(teams), Caller::of(rights))
+    }
+
+    /// Authenticates an operator from local state, and returns their rights if those allow `access`.
+    pub(crate) fn authorise(&self, peer: &PeerIdentity, access: Access) -> Result<Rights, Error> {
+        self.replica().look(|state| {
+            let rights = self.authenticate(state, peer)?;
+            // Deliberate bug for the fault harness: only apply looks at a list of rights, so reads ignore it.
+            if rights.has_list() && palyra_fault::planted("rights-list-unread") {
+                return Ok(rights);
+            }
+            match access.check(state, &rights) {
+                Ok(()) => Ok(rights),
+                Err(mut reject) if reject.kind() == Code::RoleTooLow => {
+                    reject.args[0].insert_str(0, "operator/");
+                    Err(reject.naming_credential(state, rights.credential()).into())
+                }
+                Err(reject) => Err(reject.into()),
+            }
+        })
     }
 
     /// Checks that this handle reads exactly the caller's teams. If they have changed, the client calls again.
     pub(crate) fn check_teams(&self, caller: &Caller) -> Result<(), Error> {
-        match (self.restriction_of(caller).teams, self.teams(), caller) {
-            (teams, own, _) if teams.as_ref() == own => Ok(()),
-            (Some(teams), None, Caller::Operator { name, .. }) => {
-                Err(Reject::new(Code::NotForTeams, [name, &teams]).into())
-            }
+        let Caller::Operator {
+            name,
+            role,
+            fingerprint,
+            ..
+        } = caller
+        else {
+            return self.check_own_teams("", None);
+        };
+        // An admin is never limited, which saves a read.
+        let limit = |state: &dyn Read| teams::restriction_of(state, name, *fingerprint).teams;
+        let teams = if *role < Role::Admin {
+            self.replica().look(limit)
+        } else {
+            None
+        };
+        self.check_own_teams(name, teams)
+    }
+
+    fn check_own_teams(&self, name: &str, teams: Option<Teams>) -> Result<(), Error> {
+        match (teams, self.teams()) {
+            (teams, own) if teams.as_ref() == own => Ok(()),
+            (Some(teams), None) => Err(Reject::new(Code::NotForTeams, [&name, &teams]).into()),
             _ => Err(Refusal::TeamsChanged.into()),
         }
     }
 
     /// Admits an operator without the staleness check, for status calls that must work without a quorum.
     pub fn admit_operator_local(&self, peer: &PeerIdentity) -> Result<Caller, Error> {
-        self.operator_of(peer, Role::Viewer)
+        let rights = self.replica().look(|state| self.authenticate(state, peer))?;
+        Ok(Caller::of(&rights))
     }
 
     /// Authenticates a node. Fails with [`Error::Stale`] if this replica may have missed a revocation.
@@ -166,11 +210,7 @@ impl Control {
         Ok(())
     }
 
-    fn operator_of(&self, peer: &PeerIdentity, needed: Role) -> Result<Caller, Error> {
-        self.replica().look(|state| self.operator_in(state, peer, needed))
-    }
-
-    fn operator_in(&self, state: &dyn Read, peer: &PeerIdentity, needed: Role) -> Result<Caller, Error> {
+    fn authenticate(&self, state: &dyn Read, peer: &PeerIdentity) -> Result<Rights, Error> {
         backup::check_open_to(state, peer.id.id())?;
         let shown = fingerprint(peer);
         if access::is_token_key(shown) {
@@ -181,20 +221,14 @@ impl Control {
         let name = peer.id.id();
         let operator =
             access::operator(state, name).ok_or_else(|| Reject::new(Code::NoSuchOperator, [&name]))?;
-        if operator.status() != OperatorStatus::Active {
-            return Err(Reject::new(Code::OperatorRemoved, [&operator.name]).into());
-        }
-        let role = access::role_with(state, operator.role(), shown);
-        if role < needed {
-            let who = format!("operator/{}", operator.name);
-            let refusal = Reject::new(Code::RoleTooLow, [&who, &role.as_str(), &needed.as_str()]);
-            return Err(refusal.naming_credential(state, shown).into());
-        }
-        Ok(Caller::Operator {
-            name: operator.name,
-            role,
-            fingerprint: shown,
-        })
+        // Reading the time costs a lookup, which only an operator with an expiry needs.
+        let now = if operator.expires_at == 0 {
+            0
+        } else {
+            self.now_ms(state)
+        };
+        operator.check_access(now)?;
+        Ok(Rights::of_record(state, operator, shown))
     }
 
     fn node_of(&self, peer: &PeerIdentity, view: &dyn Read) -> Result<Id, Error> {
@@ -303,7 +337,7 @@ impl Control {
     /// Checks whether a connection may stay open, by authenticating its peer again. Does not require quorum contact.
     pub(crate) fn may_stay(&self, peer: &PeerIdentity) -> Result<(), Error> {
         match peer.id.role() {
-            CertificateRole::Operator => self.operator_of(peer, Role::Viewer).map(drop),
+            CertificateRole::Operator => self.admit_operator_local(peer).map(drop),
             CertificateRole::Node => self.replica().look(|state| self.node_of(peer, state)).map(drop),
             other => Err(Refusal::WrongRole {
                 found: other.to_string(),

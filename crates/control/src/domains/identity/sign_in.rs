@@ -11,6 +11,7 @@ use palyra_proto::access::v1 as wire;
 use palyra_state::access::{
     self, CompanyIdentity, CompanySignIn, CreateToken, RestoreOperator, Role, TokenKind,
 };
+use palyra_state::rights::{self, Right};
 use palyra_state::teams::Restriction;
 use palyra_state::{Fingerprint, cluster};
 
@@ -128,9 +129,10 @@ impl Control {
         let [.., a, b, c, d] = key.to_bytes();
         let role = role_or(&request.role, operator_of(caller)?.1)?;
         // A login stands for the person, so it may connect if the approving session may.
+        let shown = caller.actor().credential();
         let may_connect = self
             .replica()
-            .look(|state| palyra_state::ports::check_credential(state, caller.actor().credential()).is_ok());
+            .look(|state| rights::check_connect_option(state, shown).is_ok());
         let command = CreateToken {
             name: format!("login-{:08x}", u32::from_be_bytes([a, b, c, d])),
             role: role as i32,
@@ -140,9 +142,10 @@ impl Control {
             issue_credentials: false,
             no_approve: false,
             restriction: None,
+            allow: None,
             shared_ownership: false,
             connect: may_connect
-                && role != access::Role::Viewer
+                && role >= Right::Connect.role()
                 && self.replica().has(palyra_state::Feature::Ports),
         };
         let request_id = self.request_id(&request.request_id)?;

@@ -4,7 +4,7 @@ use palyra_proto::access::v1 as wire;
 use palyra_state::access::{self, Operator, OperatorStatus};
 use palyra_state::teams::{self, Restrict, Team, Teams};
 
-use super::access::operator_info;
+use super::terms::terms_of;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::limits::ENFORCE_WAIT;
@@ -20,7 +20,7 @@ impl Control {
         }
     }
 
-    /// Changes an operator's restriction, and waits until every replica enforces it.
+    /// Changes an operator's restriction or terms, and waits until every replica enforces it.
     pub async fn set_operator(
         &self,
         caller: &Caller,
@@ -33,6 +33,12 @@ impl Control {
             all_teams: request.all_teams,
             work_only: request.work_only,
             reason: request.reason,
+            terms: terms_of(
+                &request.allow,
+                request.all_rights,
+                request.expires_at_ms,
+                request.pipeline,
+            )?,
         };
         if command.teams.is_some() && command.all_teams {
             let next = "name the teams, or end the limit with --all-teams";
@@ -45,10 +51,7 @@ impl Control {
         self.await_closing(written.index).await;
         let (stopped, stopped_count) = self.stopped(&written);
         Ok(wire::SetOperatorResponse {
-            operator: self
-                .replica()
-                .look(|state| access::operator(state, name))
-                .map(operator_info),
+            operator: self.operator_named(name),
             write: Some(written.info),
             stopped,
             stopped_count,

@@ -12,8 +12,12 @@ use palyra_platform as platform;
 use palyra_proto::access::v1 as wire;
 use palyra_proto::common::v1::{ReadInfo, ReadOptions, WriteInfo};
 use palyra_state::access::{self, CreateToken, OpenSession, RevokeToken, Role, Token, TokenKind};
+use palyra_state::rights::permissions::CONFIGURE;
+use palyra_state::rights::{self, Object, Right, areas};
 use palyra_state::{Code, Fingerprint, Read, Reject, cluster};
 
+use super::terms::{list_entries, parse_list};
+use super::usage::add_usage;
 use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
 use crate::base::selector::parse_id;
@@ -93,9 +97,23 @@ impl Control {
         request: wire::CreateTokenRequest,
     ) -> Result<wire::CreateTokenResponse, Error> {
         let (secret, key) = generate(TokenKind::Api);
+        let allow = parse_list(&request.allow)?;
+        let restriction = teams::restriction(&request.teams, request.work_only)?;
+        let default_role = match &allow {
+            Some(list) if restriction.is_some() => list.role(),
+            Some(list) => {
+                let lowest = self.replica().look(|state| rights::role_for(state, list));
+                // If the caller's role is too low, apply names the right that they lack.
+                lowest.min(operator_of(caller)?.1).max(list.role())
+            }
+            None => Role::Viewer,
+        };
+        let lists_connect = allow
+            .as_ref()
+            .is_some_and(|list| list.allows(Right::Connect, Object::Any));
         let command = CreateToken {
             name: request.name,
-            role: role_or(&request.role, Role::Viewer)? as i32,
+            role: role_or(&request.role, default_role)? as i32,
             key,
             ttl_ms: if request.ttl_ms == 0 {
                 TOKEN_TTL_MS
@@ -105,9 +123,10 @@ impl Control {
             browser: false,
             issue_credentials: request.issue_credentials,
             no_approve: request.no_approve,
-            connect: request.connect,
+            connect: request.connect || lists_connect,
             shared_ownership: request.shared_ownership,
-            restriction: teams::restriction(&request.teams, request.work_only)?,
+            restriction,
+            allow,
         };
         let (record, write) = self.store_token(caller, &request.request_id, command).await?;
         Ok(wire::CreateTokenResponse {
@@ -139,6 +158,7 @@ impl Control {
             connect: false,
             shared_ownership: false,
             restriction: None,
+            allow: None,
         };
         let (record, write) = self.store_token(caller, &request.request_id, command).await?;
         Ok(wire::CreateSignInResponse {
@@ -202,8 +222,14 @@ impl Control {
         request: wire::ListTokensRequest,
     ) -> Result<wire::ListTokensResponse, Error> {
         let (found, read) = self.live_tokens(caller, request.read, false).await?;
+        let view = self.replica().view();
+        let describe = |(key, found)| {
+            let mut info = token_info(found);
+            add_usage(&view, key, &mut info);
+            info
+        };
         Ok(wire::ListTokensResponse {
-            tokens: found.into_iter().map(token_info).collect(),
+            tokens: found.into_iter().map(describe).collect(),
             read: Some(read),
         })
     }
@@ -216,18 +242,18 @@ impl Control {
     ) -> Result<wire::ListSessionsResponse, Error> {
         let (found, read) = self.live_tokens(caller, request.read, true).await?;
         Ok(wire::ListSessionsResponse {
-            sessions: found.into_iter().map(session_info).collect(),
+            sessions: found.into_iter().map(|(_, found)| session_info(found)).collect(),
             read: Some(read),
         })
     }
 
-    /// Returns the live tokens or sessions visible to the caller, each with its last use on any responding replica.
+    /// Returns the live tokens or sessions visible to the caller, by key, each with its last use on any replica.
     async fn live_tokens(
         &self,
         caller: &Caller,
         read: Option<ReadOptions>,
         browser: bool,
-    ) -> Result<(Vec<(Token, u64)>, ReadInfo), Error> {
+    ) -> Result<(Vec<(Fingerprint, (Token, u64))>, ReadInfo), Error> {
         let (view, info) = self.read(read).await?;
         let now = self.now_ms(&view);
         let live = visible(&view, caller)?
@@ -236,14 +262,17 @@ impl Control {
         let (keys, tokens): (Vec<_>, Vec<_>) = live.unzip();
         drop(view);
         let mut last = self.token_uses().of(&keys);
-        for answer in self.ask_members(Call::LastUses(AskLastUses { keys })).await {
+        for answer in self
+            .ask_members(Call::LastUses(AskLastUses { keys: keys.clone() }))
+            .await
+        {
             if let Answer::LastUses(theirs) = answer {
                 for (last, theirs) in last.iter_mut().zip(theirs.at_ms) {
                     *last = theirs.max(*last);
                 }
             }
         }
-        Ok((tokens.into_iter().zip(last).collect(), info))
+        Ok((keys.into_iter().zip(tokens.into_iter().zip(last)).collect(), info))
     }
 
     /// Revokes an API token. If the request names no operator, the token is the caller's own.
@@ -383,10 +412,11 @@ pub(crate) fn operator_of(caller: &Caller) -> Result<(&str, Role), Error> {
 /// Returns the caller's own tokens of all kinds. For an admin, returns the tokens of all operators. A token that has
 /// teams of its own gets only the tokens within them.
 fn visible(state: &dyn Read, caller: &Caller) -> Result<Vec<(Fingerprint, Token)>, Error> {
-    let (name, role) = operator_of(caller)?;
+    let (name, _) = operator_of(caller)?;
+    let sees_all = rights::may(state, &caller.actor(), CONFIGURE.on(areas::ACCESS));
     let teams = |it: &Token| it.restriction.clone()?.teams;
     let own = access::token(state, caller.actor().credential()).and_then(|it| teams(&it));
-    let mut all = access::tokens(state, (role < Role::Admin).then_some(name));
+    let mut all = access::tokens(state, (!sees_all).then_some(name));
     all.retain(|(_, it)| own.as_ref().is_none_or(|own| own.covers(teams(it).as_ref())));
     Ok(all)
 }
@@ -422,6 +452,8 @@ pub(crate) fn token_info((token, last_used_at_ms): (Token, u64)) -> wire::TokenI
         no_approve: token.no_approve,
         connect: token.connect,
         shared_ownership: token.shared_ownership,
+        allow: list_entries(token.allow.as_ref()),
+        ..wire::TokenInfo::default()
     }
 }
 

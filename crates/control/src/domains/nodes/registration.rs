@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use palyra_replica::View;
+use palyra_state::rights::Rights;
+use palyra_state::rights::permissions::{CONNECT, READ};
+use palyra_state::{Id, Read};
+use std::collections::BTreeSet;
+
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use palyra_proto::common::v1::WriteInfo;
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::get_nodes_response::Answer;
-use palyra_state::access::Role;
 use palyra_state::labels::Selector;
 use palyra_state::nodes::{self as records, Capability, Register};
-use palyra_state::{Code, Feature, Id, Reject, Reply, tables};
+use palyra_state::{Code, Feature, Reject, Reply, tables};
 
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::error::Error;
@@ -135,6 +140,7 @@ impl Control {
         }
         query.selector = selector.and(request.labels.into());
         viewer::check_selector(caller, &query.selector)?;
+        query.ids = self.connectable_nodes(&view, caller).await;
         let with_facts = query.selector.facts().next().is_some();
         let mut found = self.search(&view, query).await;
         let records = found.records(&view, &tables::NODES);
@@ -154,6 +160,17 @@ impl Control {
         })
     }
 
+    /// The only nodes that a caller sees who may connect, but not read.
+    async fn connectable_nodes(&self, view: &View, caller: &Caller) -> Option<BTreeSet<Id>> {
+        let rights = connect_only(view, caller)?;
+        let view = view.clone();
+        let find = move || {
+            let all = tables::NODES.ids(&view, (), None, usize::MAX).into_iter();
+            all.filter(|id| is_connectable(&view, &rights, *id)).collect()
+        };
+        Some(self.lists().in_turn(find).await)
+    }
+
     /// Returns one node, by device id, id prefix or name.
     pub async fn get_node(
         &self,
@@ -162,7 +179,9 @@ impl Control {
     ) -> Result<wire::GetNodeResponse, Error> {
         let (view, info) = self.read(request.read).await?;
         let id = selector::node(&view, &request.device_id)?;
-        let node = records::node(&view, id).ok_or_else(|| Reject::new(Code::NodeUnknown, [&id]))?;
+        let is_shown = connect_only(&view, caller).is_none_or(|rights| is_connectable(&view, &rights, id));
+        let node = records::node(&view, id).filter(|_| is_shown);
+        let node = node.ok_or_else(|| Reject::new(Code::NodeUnknown, [&id]))?;
         let seen = self.last_seen(std::slice::from_ref(&node)).await;
         let seen = seen.into_iter().next().unwrap_or(LastSeen::Never);
         let mut node = node_info(&view, node, seen);
@@ -182,10 +201,7 @@ impl Control {
     ) -> Answers<wire::GetNodesResponse> {
         let control = self.clone();
         let answers = requests.map(move |request| {
-            let (control, admitted) = (
-                control.clone(),
-                control.admit_operator(&origin.peer, Role::Viewer),
-            );
+            let (control, admitted) = (control.clone(), control.admit_operator(&origin.peer, READ));
             async move {
                 let answer = match control.get_node(&admitted?, request?).await {
                     Ok(found) => Answer::Found(found),
@@ -207,4 +223,15 @@ pub(super) fn node_id(caller: &Caller) -> Result<Id, Error> {
             other.actor()
         ))),
     }
+}
+
+/// The rights of a caller who was admitted for the right to connect, and may not read.
+fn connect_only(view: &dyn Read, caller: &Caller) -> Option<Rights> {
+    Rights::of_actor(view, &caller.actor()).filter(|rights| !rights.may(view, READ))
+}
+
+/// Whether a node lists a port to which these rights may connect.
+fn is_connectable(view: &dyn Read, rights: &Rights, id: Id) -> bool {
+    let facts = records::reported_facts(view, id);
+    facts.ports().any(|port| rights.may(view, CONNECT.on(port)))
 }

@@ -2,21 +2,22 @@
 
 use palyra_proto::stream::v1::Target;
 use palyra_state::policy::{self, Principal, Resource};
+use palyra_state::rights;
 
 use super::target::Route;
 use crate::base::caller::Caller;
-use crate::base::viewer::is_viewer;
 use crate::components::evaluator::Usage;
 use crate::control::Control;
 
 impl Control {
-    /// Whether the caller's role, the target's owner and the access policy allow a stream to a live target.
+    /// Whether the caller's rights, the target's owner and the access policy allow a stream to a live target.
     pub(crate) async fn may_open_stream(&self, caller: &Caller, target: &Target) -> bool {
         let route = {
             let view = self.replica().view();
-            Route::resolve(&view, self.now_ms(&view), caller, target)
+            let route = Route::resolve(&view, self.now_ms(&view), caller, target).ok();
+            route.filter(|route| rights::may(&view, &caller.actor(), route.permission()))
         };
-        let Some(route) = route.ok().filter(|_| !is_viewer(caller)) else {
+        let Some(route) = route else {
             return false;
         };
         if !self.replica().look(policy::head).in_force {

@@ -7,15 +7,14 @@ use std::time::Duration;
 
 use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
-use palyra_state::access::Role;
 use palyra_state::journal::{CloseStream, Stream};
 use palyra_state::policy::{self, Principal, Resource};
-use palyra_state::{Actor, Code, Id, Read, Reject, ports};
+use palyra_state::{Actor, Code, Id, Reject, ports};
+use palyra_state::{Read, rights};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::copy::{Copier, HALF_CLOSED};
 use super::target::Route;
-use crate::base::caller::Access;
 use crate::base::caller::Caller;
 use crate::base::convert::millis;
 use crate::base::error::Error;
@@ -58,21 +57,23 @@ impl Watch {
         }
     }
 
-    /// Checks this replica's staleness, both credentials, the operator's role, and the access and approval policies.
+    /// Checks this replica's staleness, both credentials, the operator's rights, and the access and approval policies.
     pub(super) async fn check(&mut self) -> Result<(), Error> {
         let control = self.control.clone();
-        let as_operator = |peer: &PeerIdentity| Ok(control.admit_call(peer, Access::view(Role::Operator))?.1);
+        let access = super::target::access(&self.route.target);
+        let as_operator = |peer: &PeerIdentity| Ok(control.admit_call(peer, access)?.1);
         let actor = admit_renewed(&control, &mut self.operator.peer, as_operator)?.actor();
         if let Some(node) = &mut self.node {
             admit_renewed(&control, &mut node.peer, |peer| control.admit_node(peer))?;
         }
         self.check_policy(&actor).await?;
-        if let Some(port) = self.route.port() {
-            control.replica().look(|state| {
-                ports::permission(state, &actor, self.route.device_id, port, control.now_ms(state))
-            })?;
-        }
-        Ok(())
+        let check = |state: &dyn Read| match self.route.port() {
+            Some(port) => {
+                ports::permission(state, &actor, self.route.device_id, port, control.now_ms(state)).map(drop)
+            }
+            None => rights::require(state, &actor, self.route.permission()),
+        };
+        Ok(control.replica().look(check)?)
     }
 
     async fn check_policy(&mut self, actor: &Actor) -> Result<(), Error> {

@@ -4,10 +4,12 @@
 
 use palyra_policy::Action;
 use palyra_proto::stream::v1::{Target, target::Kind};
+use palyra_state::rights::Permission;
+use palyra_state::rights::permissions::{CONNECT, RUNS};
 use palyra_state::{Id, Read};
 
 use super::{node_port, run_port};
-use crate::base::caller::Caller;
+use crate::base::caller::{Access, Caller};
 use crate::base::error::Error;
 
 /// A target that a caller may reach, subject to the access policy.
@@ -25,7 +27,20 @@ pub(super) struct Route {
     pub(super) needs: (Action, String),
 }
 
+/// The right that a stream to this kind of target needs.
+pub(super) fn access(target: &Target) -> Access {
+    match target.kind {
+        Some(Kind::Node(_)) => Access::view(CONNECT),
+        _ => Access::view(RUNS),
+    }
+}
+
 impl Route {
+    /// The right that the stream needs, on its port or tool.
+    pub(super) fn permission(&self) -> Permission<'_> {
+        access(&self.target).permission.on(&self.needs.1)
+    }
+
     /// Finds a target in the state, and checks that it is live and that the caller may reach it. May block.
     pub(super) fn resolve(
         state: &dyn Read,

@@ -25,7 +25,7 @@ use crate::base::{convert, labels, selector};
 use crate::components::lists::{Hit, Kind, Query, kinds};
 use crate::control::Control;
 use crate::domains::identity::access::stopped_info;
-use crate::domains::work::deployments::secrets_to_rotate;
+use crate::domains::work::deployments::{self, secrets_to_rotate};
 
 const CHANGED: &str = "changed";
 const UNCHANGED: &str = "unchanged";
@@ -127,7 +127,36 @@ impl Control {
             .flat_map(|query| &query.states)
             .any(|state| !state.is_empty());
         let targets = if has_states { &NODES } else { &DEVICES };
-        self.bulk(caller, request, targets, make).await
+        let set = request.set_labels.clone();
+        let remove = request.remove_labels.clone();
+        let before = self.replica().view();
+        let mut response = self.bulk(caller, request, targets, make).await?;
+        let relabel = move |machine: &mut vault::Recipient| {
+            machine.labels.retain(|name, _| !remove.contains(name));
+            machine.labels.extend(set.clone());
+        };
+        self.warn_of_losses(before, &mut response, relabel).await;
+        Ok(response)
+    }
+
+    /// Adds a warning for each secret and deployment that the changed devices lose by `change`.
+    async fn warn_of_losses(
+        &self,
+        before: View,
+        response: &mut BulkResponse,
+        change: impl Fn(&mut vault::Recipient) + Send + 'static,
+    ) {
+        let changed = response.results.iter().filter(|result| result.outcome == CHANGED);
+        let ids = Vec::from_iter(changed.filter_map(|result| Id::parse(&result.id)));
+        let describe = move || {
+            let after = ids.into_iter().map(|id| {
+                let mut machine = vault::Recipient::of(&before, id);
+                change(&mut machine);
+                (id, machine)
+            });
+            deployments::preview::losses(&before, after)
+        };
+        response.warnings.extend(self.lists().in_turn(describe).await);
     }
 
     /// Asks the selected devices to rotate their certificates.
@@ -173,6 +202,9 @@ impl Control {
         if !response.dry_run && response.results.iter().any(|it| !it.stopped.is_empty()) {
             self.await_closing(response.read.unwrap_or_default().index).await;
         }
+        let new_team = team.clone();
+        let assign = move |machine: &mut vault::Recipient| machine.team.clone_from(&new_team);
+        self.warn_of_losses(before.clone(), &mut response, assign).await;
         let moved = Vec::from_iter(response.results.iter().filter(|it| it.outcome == CHANGED));
         let warning = |view: &dyn Read, it: &BulkResult| {
             let labels = nodes::operator_labels(view, Id::parse(&it.id)?);

@@ -2,6 +2,7 @@
 //!
 //! Calls that count nodes do so on a blocking thread.
 
+pub(crate) mod authors;
 mod delivery;
 mod describe;
 mod health;
@@ -18,7 +19,7 @@ pub(crate) use delivery::secrets_to_rotate;
 use palyra_platform as platform;
 use palyra_proto::deployment::v1 as wire;
 use palyra_state::deployments::{self, Deployment, Set, Spec};
-use palyra_state::policy::Principal;
+use palyra_state::policy::{self, Principal};
 use palyra_state::{Actor, Code, Command, Id, Read, Reject, Reply, limits};
 pub(crate) use status::{DeploymentState, state_of};
 
@@ -162,16 +163,50 @@ impl Control {
             .await
     }
 
-    /// Proposes the command that `make` builds from the present state.
+    /// Refuses a revision that would inherit a change from an author whom the access policy denies.
+    async fn check_inherited(
+        &self,
+        caller: &Caller,
+        name: String,
+        spec: Spec,
+        stated: wire::StatedParts,
+    ) -> Result<(), Error> {
+        if !self.replica().look(policy::head).in_force {
+            return Ok(());
+        }
+        let actor = caller.actor();
+        let checked = self.evaluate(move |view, evaluator| {
+            let is_unchanged =
+                deployments::deployment(view, &name).is_some_and(|stored| stored.is_as(view, &spec));
+            if is_unchanged {
+                return Ok(());
+            }
+            authors::check_inherited(
+                view,
+                evaluator,
+                (&name, &spec),
+                &principal_of(view, &actor)?,
+                &stated,
+            )
+        });
+        Ok(checked.await?)
+    }
+
+    /// Proposes the command that `make` builds from the present state. `stated` is `None` if its spec inherits nothing.
     async fn revise_deployment(
         &self,
         caller: &Caller,
         (request_id, is_dry_run): (&str, bool),
+        stated: Option<wire::StatedParts>,
         make: impl FnOnce(&dyn Read) -> Result<Set, Error>,
     ) -> Change {
         let id = self.request_id(request_id)?;
         self.handle().require_level(&Set::default().into()).await?;
         let set = make(&self.read(None).await?.0)?;
+        if let Some(stated) = stated {
+            self.check_inherited(caller, set.name.clone(), set.spec.clone(), stated)
+                .await?;
+        }
         let judged = self.judged(&caller.actor(), set.clone()).await;
         let preview = self.preview_deployment(caller, judged.into(), set.clone()).await;
         if is_dry_run {
@@ -186,6 +221,10 @@ impl Control {
 
     /// Creates a deployment, or gives it a new revision. Refuses a setting that the bundle does not accept.
     pub async fn set_deployment(&self, caller: &Caller, request: wire::SetDeploymentRequest) -> Change {
+        // Released clients copy from the revision that they expect, and do not say what.
+        let stated = request
+            .stated
+            .or(request.expected_revision.map(|_| wire::StatedParts::default()));
         let make = |view: &dyn Read| {
             Ok(Set {
                 reason: request.reason,
@@ -193,7 +232,7 @@ impl Control {
                 ..spec::set_of(view, &request.spec.unwrap_or_default())?
             })
         };
-        Box::pin(self.revise_deployment(caller, (&request.request_id, request.dry_run), make)).await
+        Box::pin(self.revise_deployment(caller, (&request.request_id, request.dry_run), stated, make)).await
     }
 
     /// Makes a revision that is equal to an earlier one.
@@ -214,7 +253,7 @@ impl Control {
                 policy_decision: None,
             })
         };
-        Box::pin(self.revise_deployment(caller, (&request.request_id, request.dry_run), make)).await
+        Box::pin(self.revise_deployment(caller, (&request.request_id, request.dry_run), None, make)).await
     }
 
     /// The id, the deployment's name and the reason of a request that has no dry run.
@@ -272,6 +311,10 @@ impl Control {
         let id = self.request_id(&request.request_id)?;
         let deployment = find(&self.read(None).await?.0, &request.name)?;
         let name = deployment.name.clone();
+        if let Some(spec) = self.replica().look(|state| authors::stopped_spec(state, &name)) {
+            let nothing = wire::StatedParts::default();
+            self.check_inherited(caller, name.clone(), spec, nothing).await?;
+        }
         let actor = caller.actor();
         let preview = self
             .in_scene(move |scene| preview_resume(scene, deployment, &actor))

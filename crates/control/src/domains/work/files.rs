@@ -5,9 +5,11 @@
 //! whom a rule forbids it.
 
 use palyra_policy::Action;
-use palyra_state::access::{Owner, Role};
+use palyra_state::access::Owner;
 use palyra_state::blobs::Holder;
 use palyra_state::policy::{Principal, Resource};
+use palyra_state::rights;
+use palyra_state::rights::permissions::RESULTS;
 use palyra_state::{Code, Id, Read, Reject, files, rollouts};
 
 use crate::base::caller::Caller;
@@ -85,8 +87,8 @@ impl Control {
             let Some((it, principal)) = found else {
                 return Ok(false);
             };
-            let role = principal.role();
-            let is_entitled = role == Role::Admin || Owner::of(&it.owner, it.created_at).is(view, &principal);
+            let is_entitled =
+                principal.overrides_owners() || Owner::of(&it.owner, it.created_at).is(view, &principal);
             let usage = Usage {
                 principal,
                 action: Action::ReadFiles,
@@ -104,7 +106,7 @@ impl Control {
                 let flags = format!("--capability {} --node {node}", usage.name);
                 let (version, who, reason) = (evaluator.version, &usage.principal, decision.reason());
                 Err(Reject::new(Code::AccessDenied, [&version, who, &request, &reason, &flags]).into())
-            } else if role > Role::Viewer && (is_entitled || is_permitted) {
+            } else if rights::may(view, &actor, RESULTS) && (is_entitled || is_permitted) {
                 Ok(true)
             } else {
                 Err(Reject::new(Code::FilesForeign, [&holder.describe(view), &it.owner]).into())

@@ -1,14 +1,16 @@
 //! Handlers that set, dry-run, remove, read and explain the Cedar access policy.
 //!
-//! A policy text is validated before it is proposed. These calls are authorised by role only, not by the policy.
+//! A policy text is validated before it is proposed. These calls are authorised by rights only, not by the policy.
 
 pub(crate) mod enforce;
 mod replay;
 
 use palyra_policy::{Action, Decision, Policy};
 use palyra_proto::policy::v1 as wire;
-use palyra_state::access::{self, OperatorStatus, Role};
-use palyra_state::policy::{self, Principal, Resource, Revision};
+use palyra_state::names::INSTALL;
+use palyra_state::policy::{self, Resource, Revision};
+use palyra_state::rights::permissions::{CONFIGURE, READ};
+use palyra_state::rights::{self, Right, Rights, areas};
 use palyra_state::{Actor, Code, Digest, Id, Read, Reject, Reply, identity, limits};
 
 use crate::base::caller::Caller;
@@ -16,6 +18,7 @@ use crate::base::error::Error;
 use crate::base::selector;
 use crate::components::evaluator::{Evaluator, Usage};
 use crate::control::{Control, Written};
+use crate::domains::identity::can_i::{Inquiry, find_credential};
 
 /// The maximum number of warnings in one response.
 const WARNINGS: usize = 32;
@@ -210,7 +213,9 @@ fn validate(view: &dyn Read, text: &str) -> Result<(Policy, Vec<String>), String
                     r#"{entity} never matches; write Operator::"NAME" or Token::"OPERATOR/NAME""#
                 ));
             }
-            "Operator" | "Token" => find_principal(view, &id).is_ok_and(|found| found.to_string() == id),
+            "Operator" | "Token" => {
+                find_credential(view, &id).is_ok_and(|found| found.principal(view).to_string() == id)
+            }
             _ => true,
         };
         if !known {
@@ -234,46 +239,24 @@ pub(crate) fn warnings(view: &dyn Read, text: &str, now: u64) -> Result<Vec<Stri
     Ok(warnings)
 }
 
-/// Resolves an operator (`ann`) or an operator's token (`ann/ci`) to a policy principal.
-fn find_principal(view: &dyn Read, text: &str) -> Result<Principal, Reject> {
-    let (name, token) = text.split_once('/').unwrap_or((text, ""));
-    let operator = access::operator(view, name).filter(|found| found.status() == OperatorStatus::Active);
-    let operator = operator.ok_or_else(|| Reject::new(Code::NoSuchOperator, [&name]))?;
-    if token.is_empty() {
-        return Ok(Principal {
-            operator: operator.name,
-            token: String::new(),
-            role: operator.role,
-        });
+/// Resolves the credential of an explain request. Only an admin may ask about another operator's tokens.
+fn asked_credential(view: &dyn Read, actor: &Actor, text: &str) -> Result<Rights, Reject> {
+    let own = Rights::of_actor(view, actor).ok_or_else(|| Reject::new(Code::NoSuchOperator, [actor]))?;
+    if text.is_empty() {
+        return Ok(own);
     }
-    let found = access::tokens(view, Some(name))
-        .into_iter()
-        .find(|(_, found)| found.name == token);
-    let actor = found.map(|(fingerprint, _)| Actor::Operator {
-        name: operator.name,
-        fingerprint,
-    });
-    actor
-        .and_then(|actor| Principal::of(view, &actor))
-        .ok_or_else(|| Reject::new(Code::NoSuchToken, [&token, &name]))
-}
-
-/// Resolves the principal of an explain request. Only an admin may ask about another operator's tokens.
-fn asked_principal(view: &dyn Read, actor: &Actor, text: &str) -> Result<Principal, Reject> {
-    let own = Principal::of(view, actor).ok_or_else(|| Reject::new(Code::NoSuchOperator, [actor]))?;
-    match text.split_once('/') {
-        Some((owner, _)) if owner != own.operator && own.role() < Role::Admin => Err(Reject::new(
-            Code::RoleTooLow,
-            [actor, &own.role().as_str(), &Role::Admin.as_str()],
-        )
-        .naming_credential(view, actor.credential())),
-        _ if text.is_empty() => Ok(own),
+    let name = &own.operator().name;
+    let needed = match text.split_once('/') {
+        Some((owner, _)) if owner != name => CONFIGURE.on(areas::ACCESS),
         // A caller with teams learns of no other operator.
-        None if view.teams().is_some() && text != own.operator => {
-            Err(Reject::new(Code::NoSuchOperator, [&text]))
+        None if view.teams().is_some() && text != name => {
+            return Err(Reject::new(Code::NoSuchOperator, [&text]));
         }
-        _ => find_principal(view, text),
-    }
+        _ => READ,
+    };
+    rights::decide(view, &own, needed)
+        .map_err(|reject| reject.naming_credential(view, actor.credential()))?;
+    find_credential(view, text)
 }
 
 fn action_of(request: &wire::ExplainPolicyRequest) -> Result<(Action, String), Error> {
@@ -293,23 +276,30 @@ fn action_of(request: &wire::ExplainPolicyRequest) -> Result<(Action, String), E
     }
 }
 
-/// Checks the rules for connections that are not in the access policy. They judge the token that is `asked` about, or
-/// else the actor's own, although a token acts under the name of the oldest one in its chain.
-fn check_connect(
-    view: &dyn Read,
-    (actor, asked): (&Actor, &str),
-    usage: &Usage,
-    node: &Resource,
-) -> Result<(), Reject> {
-    let (who, token) = (&usage.principal, asked.split_once('/').unwrap_or_default().1);
-    let mut tokens = access::tokens(view, Some(&who.operator)).into_iter();
-    let shown = match asked {
-        "" => actor.credential(),
-        _ => tokens.find(|(_, it)| it.name == token).unwrap_or_default().0,
+/// The reason why a step other than the access policy stops this usage, if one does.
+fn other_obstacle(inquiry: &Inquiry<'_>, usage: &Usage, is_allowed: bool) -> Option<String> {
+    if usage.principal.is_read_only() {
+        return Some("the role viewer may only read, whatever a policy permits".to_owned());
+    }
+    if !is_allowed {
+        return None;
+    }
+    let (right, is_for_teams) = match usage.action {
+        Action::Run => (Right::Runs, false),
+        Action::Connect => (Right::Connect, true),
+        _ => (Right::Jobs, true),
     };
-    palyra_state::ports::check_principal(view, who, shown)?;
-    palyra_state::ports::approval_for(view, who, node.id, &usage.name, palyra_state::meta(view).clock)
-        .map(drop)
+    let name = Some(usage.name.as_str());
+    let mut checked = inquiry.before_policy(right, name, is_for_teams);
+    if usage.name == INSTALL {
+        // The policy sees this capability for a deployment too.
+        checked = checked.or_else(|_| inquiry.before_policy(Right::Deploy, None, true));
+    }
+    match checked {
+        Err(refusal) => Some(refusal.reason),
+        Ok(()) if right == Right::Connect => inquiry.approval(right, name),
+        Ok(()) => None,
+    }
 }
 
 fn explain(
@@ -327,9 +317,9 @@ fn explain(
         node => Some(selector::node(view, node)?),
     };
     let asked = request.principal.trim().to_ascii_lowercase();
-    let principal = asked_principal(view, actor, &asked)?;
+    let rights = asked_credential(view, actor, &asked)?;
     let usage = Usage {
-        principal,
+        principal: rights.principal(view),
         action,
         name,
     };
@@ -342,18 +332,24 @@ fn explain(
         decision = evaluator.decide_among(&usage, &node, request.targets);
     }
     let mut reason = decision.reason();
-    if usage.principal.role() < Role::Operator {
+    let inquiry = Inquiry {
+        view,
+        evaluator,
+        rights: &rights,
+        node: Some(node.id),
+        now: palyra_state::meta(view).clock,
+    };
+    if let Some(obstacle) = other_obstacle(&inquiry, &usage, decision.allowed) {
         decision = Decision::default();
-        reason = "the role viewer may only read, whatever a policy permits".to_owned();
-    } else if decision.allowed
-        && action == Action::Connect
-        && let Err(reject) = check_connect(view, (actor, &asked), &usage, &node)
-    {
-        (decision, reason) = (Decision::default(), reject.message());
+        reason = obstacle;
     }
+    // A rule may name the machines and people of any team.
+    let shows_rules = view.teams().is_none() && rights::may(view, actor, READ);
     let rule = |name: String| wire::PolicyRule {
-        // A rule may name the machines and people of any team.
-        text: (evaluator.rule_text(&name).filter(|_| view.teams().is_none())).unwrap_or_default(),
+        text: evaluator
+            .rule_text(&name)
+            .filter(|_| shows_rules)
+            .unwrap_or_default(),
         name,
     };
     Ok(wire::ExplainPolicyResponse {

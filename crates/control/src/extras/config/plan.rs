@@ -9,10 +9,13 @@ use std::collections::BTreeMap;
 
 use palyra_proto::config::v1 as wire;
 use palyra_proto::config::v1::object::Spec;
-use palyra_state::access::{self, OperatorStatus, Role};
+use palyra_state::access::{self, Operator};
 use palyra_state::config::{self, Draft, Step};
 use palyra_state::identity::{self, DeviceStatus};
-use palyra_state::ownership::{self, Kind};
+use palyra_state::ownership::{self, Kind, Owned};
+use palyra_state::rights::permissions::{CONFIGURE, RESULTS};
+use palyra_state::rights::{self, areas};
+use palyra_state::teams::{Lens, Teams};
 use palyra_state::{Actor, Class, Code, Digest, Fingerprint, Id, Read, Reject, deployments, limits};
 use prost::Message as _;
 
@@ -43,6 +46,9 @@ const FIELDS: [(&str, &str); 16] = [
     ("the timeout", "timeout_ms"),
     ("the URL", "url"),
 ];
+
+/// The kinds of object that can belong to a team.
+const OF_TEAMS: [Kind; 4] = [Kind::Deployment, Kind::EnrolmentKey, Kind::Labels, Kind::Schedule];
 
 /// The outcome of planning.
 pub(super) struct Plan {
@@ -87,6 +93,10 @@ type Failure = (Error, Option<u32>);
 struct Planner<'a> {
     context: Context<'a>,
     draft: Draft<'a>,
+    /// The teams to which the caller is limited. Everything that the plan says comes from [`Planner::seen`].
+    teams: Option<Teams>,
+    /// Whether the caller may read every object, and so may learn how it differs from the request.
+    may_export: bool,
     request: &'a wire::ApplyConfigRequest,
     /// The ownership names that the request has, each with its object's position.
     declared: BTreeMap<(Kind, String), u32>,
@@ -113,17 +123,10 @@ fn rank(spec: &Spec) -> u8 {
     }
 }
 
-fn is_admin(view: &dyn Read, actor: &Actor) -> bool {
-    let Actor::Operator { name, fingerprint } = actor else {
-        return false;
-    };
-    access::operator(view, name)
-        .is_some_and(|it| access::role_with(view, it.role(), *fingerprint) == Role::Admin)
-}
-
 fn any_admin(view: &dyn Read) -> Option<Actor> {
-    let mut operators = access::operators(view).into_iter();
-    let admin = operators.find(|it| it.role() == Role::Admin && it.status() == OperatorStatus::Active)?;
+    let admin = access::operators(view)
+        .into_iter()
+        .find(Operator::is_lasting_admin)?;
     Some(Actor::Operator {
         name: admin.name,
         fingerprint: Fingerprint::ZERO,
@@ -151,13 +154,15 @@ pub(super) fn make(
         context: Context {
             handle,
             actor,
-            is_admin: is_admin(view, actor),
+            may_set_receivers: rights::may(view, actor, CONFIGURE.on(areas::RECEIVERS)),
             reason: format!("configuration set {}", request.set),
             now,
             wall_ms,
             evaluator: OnceCell::new(),
         },
-        draft: Draft::new(view, now, actor),
+        draft: Draft::new(view.whole(), now, actor),
+        teams: view.teams().cloned(),
+        may_export: view.teams().is_none() && rights::may(view, actor, RESULTS),
         request: &request,
         declared: BTreeMap::new(),
         changes: Vec::new(),
@@ -179,6 +184,26 @@ pub(super) fn make(
 }
 
 impl Planner<'_> {
+    /// The draft as the caller may see it.
+    fn seen(&self) -> Box<dyn Read + '_> {
+        let whole: &dyn Read = &self.draft;
+        match self.teams.clone() {
+            Some(teams) => Box::new(Lens::new(whole, teams)),
+            None => Box::new(whole),
+        }
+    }
+
+    /// Whether the caller may see the object that an ownership record is about.
+    fn shows(&self, owned: &Owned) -> bool {
+        let (name, labels) = match owned.label() {
+            Some((device_id, label)) => (device_id.to_string(), vec![label.to_owned()]),
+            None => (owned.name.clone(), Vec::new()),
+        };
+        self.teams.is_none()
+            || (OF_TEAMS.contains(&owned.kind())
+                && current(&*self.seen(), owned.kind(), &name, &labels).is_some())
+    }
+
     fn object(&mut self, index: u32, object: wire::Object) {
         let mut change = wire::Change {
             index: Some(index),
@@ -200,6 +225,11 @@ impl Planner<'_> {
 
     /// Notes that the request has this object, which keeps it from being pruned. Fails if it has it twice.
     fn declare(&mut self, index: u32, kind: Kind, name: String, spec: &Spec) -> Result<Subject, Failure> {
+        if let (Some(teams), Actor::Operator { name, .. }) = (&self.teams, self.context.actor)
+            && !OF_TEAMS.contains(&kind)
+        {
+            return Err((Reject::new(Code::NotForTeams, [name, teams]).into(), None));
+        }
         let mut subject = Subject {
             kind,
             name,
@@ -207,7 +237,7 @@ impl Planner<'_> {
         };
         if let Spec::Labels(it) = spec {
             subject.labels = it.labels.keys().map(|label| label.trim().to_owned()).collect();
-            let found = prepare::node_of(&self.draft, &it.node);
+            let found = prepare::node_of(&*self.seen(), &it.node);
             if found.is_err() {
                 self.declare_revoked(index, it.node.trim(), &subject.labels);
             }
@@ -247,7 +277,7 @@ impl Planner<'_> {
         let (kind, mut release) = (subject.kind, Vec::new());
         let owners = subject.parts().into_iter();
         let owners = owners.filter_map(|part| ownership::owned(&self.draft, kind, &part));
-        for owned in owners.filter(|owned| owned.set != self.request.set) {
+        for owned in owners.filter(|owned| owned.set != self.request.set && self.shows(owned)) {
             let object = config::describe(kind, &object_name(&self.draft, &owned).name);
             if !self.request.adopt {
                 return Err(Reject::new(Code::ObjectOwned, [&object, &owned.set]).into());
@@ -258,9 +288,9 @@ impl Planner<'_> {
             ));
             release.push(owned.name);
         }
-        let prepared = self.context.set(&self.draft, &subject.name, spec)?;
+        let prepared = self.context.set(&*self.seen(), &subject.name, spec)?;
         let follow_up = self.attempt(subject, prepared, release, false, change)?;
-        let warnings = prepare::warnings(&self.draft, kind, &subject.name, self.context.now);
+        let warnings = prepare::warnings(&*self.seen(), kind, &subject.name, self.context.now);
         change.warnings.extend(warnings);
         if kind == Kind::Deployment {
             change.revision = deployments::deployment(&self.draft, &subject.name).map_or(0, |it| it.latest);
@@ -329,7 +359,7 @@ impl Planner<'_> {
     ) -> Result<Option<T>, Reject> {
         let set = self.request.set.as_str();
         let denial = match self.draft.attempt(self.context.actor, set, step, &keep) {
-            Err(reject) if reject.class() == Class::Denied => reject,
+            Err(reject) if reject.class() == Class::Denied && self.may_export => reject,
             other => return other,
         };
         let admin = self.admin.get_or_init(|| any_admin(&self.draft)).as_ref();
@@ -347,7 +377,8 @@ impl Planner<'_> {
     fn prune(&mut self) -> Vec<wire::ObjectName> {
         let mut lacking = ownership::all_owned(&self.draft);
         lacking.retain(|it| {
-            it.set == self.request.set && !self.declared.contains_key(&(it.kind(), it.name.clone()))
+            let is_declared = self.declared.contains_key(&(it.kind(), it.name.clone()));
+            it.set == self.request.set && !is_declared && self.shows(it)
         });
         if !self.request.prune {
             return lacking.iter().map(|it| object_name(&self.draft, it)).collect();
@@ -368,7 +399,7 @@ impl Planner<'_> {
                 name: device_id.map_or_else(|| name.clone(), |id| selector::name_or_id(&self.draft, id)),
                 ..wire::Change::default()
             };
-            let prepared = self.context.prune(&self.draft, kind, &name, &labels);
+            let prepared = self.context.prune(&*self.seen(), kind, &name, &labels);
             let subject = Subject { kind, name, labels };
             let release = if prepared.change.is_none() {
                 subject.parts()
@@ -402,7 +433,7 @@ impl Planner<'_> {
         let error = match error {
             Error::Rejected(reject) => {
                 let reject = reject.naming_credential(&self.draft, self.context.actor.credential());
-                with_names(&self.draft, reject).into()
+                with_names(&*self.seen(), reject).into()
             }
             other => other,
         };

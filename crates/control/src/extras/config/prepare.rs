@@ -19,8 +19,8 @@ use palyra_state::pairing::{self, KeyStatus};
 use palyra_state::policy::{self, Principal};
 use palyra_state::schedules::{self, Target};
 use palyra_state::{
-    Actor, Code, Id, Read, Reject, access, approvals, deployments, duration, egress, limits, models, nodes,
-    notify, tables, vault, workers,
+    Actor, Code, Id, Read, Reject, approvals, deployments, duration, egress, limits, models, nodes, notify,
+    tables, vault, workers,
 };
 use zeroize::Zeroizing;
 
@@ -107,7 +107,7 @@ pub(super) fn node_of(view: &dyn Read, given: &str) -> Result<Id, Error> {
 }
 
 /// Warns if a file's labels give a node a secret. Refuses that for a name that no admin has given the machine, because
-/// an operator could pair their own machine under a name that is free.
+/// an operator, or whoever holds an enrolment key, could enrol their own machine under a name that is free.
 fn secret_by_label(
     view: &dyn Read,
     id: Id,
@@ -120,13 +120,8 @@ fn secret_by_label(
     else {
         return Ok(None);
     };
-    let is_admin =
-        |name: &str| access::operator(view, name).is_some_and(|it| it.role() == access::Role::Admin);
-    let key = device.enrolment_key.and_then(|id| pairing::key(view, id));
-    let is_vouched = key.is_some_and(|it| it.by_admin && is_admin(&it.owner))
-        || device.paired_by.strip_prefix("operator/").is_some_and(is_admin);
     let effect = format!("{label} gives {} the secret {secret}", device.name);
-    if is_vouched || Id::parse(node.trim()).is_some() {
+    if device.is_known_by_name(view) || Id::parse(node.trim()).is_some() {
         return Ok(Some(effect));
     }
     let next = format!("check that machine, and then run `palyra node label {id} {label}` as an admin");
@@ -137,22 +132,24 @@ fn secret_by_label(
     ))
 }
 
-/// Warns if a node loses a secret with these labels.
-fn secret_lost_with(view: &dyn Read, id: Id, labels: &[String]) -> Option<String> {
-    let mut lost = nodes::operator_labels(view, id);
-    lost.retain(|name, _| labels.contains(name));
-    let (label, secret) = vault::guarded(view, &lost, &palyra_state::teams::of_device(view, id))?;
-    Some(format!(
-        "without {label}, the machine deletes the secret {secret} at once"
-    ))
+/// Warns of the secrets and deployments that a node loses if it gets the labels `set` and loses those in `remove`.
+fn losses(view: &dyn Read, id: Id, set: &BTreeMap<String, String>, remove: &[String]) -> Vec<String> {
+    let mut after = vault::Recipient::of(view, id);
+    let before = after.labels.clone();
+    after.labels.retain(|name, _| !remove.contains(name));
+    after.labels.extend(set.clone());
+    if after.labels == before {
+        return Vec::new();
+    }
+    work::deployments::preview::losses(view, std::iter::once((id, after)))
 }
 
 /// The inputs that all commands of one plan share.
 pub(super) struct Context<'a> {
     pub(super) handle: &'a Handle,
     pub(super) actor: &'a Actor,
-    /// Whether the actor's credential has the role admin.
-    pub(super) is_admin: bool,
+    /// Whether the actor may change receivers, and so compare their secrets.
+    pub(super) may_set_receivers: bool,
     /// The reason that each command gives in the journal.
     pub(super) reason: String,
     /// The log time.
@@ -223,6 +220,7 @@ impl Context<'_> {
             Spec::Labels(it) => {
                 let (device_id, set) = (node_of(view, name)?, labels::trimmed("labels", &it.labels)?);
                 warnings.extend(secret_by_label(view, device_id, &it.node, &set)?);
+                warnings.extend(losses(view, device_id, &set, &[]));
                 Change::Label(nodes::Label {
                     device_id,
                     set,
@@ -401,7 +399,7 @@ impl Context<'_> {
         asked.replace = true;
         let stored = notify::receiver(view, &name_of(&asked.name));
         // A comparison would confirm a guess to a caller who may not replace these values.
-        let is_uncompared = stored.is_some() && !self.is_admin && clear_secrets(&mut asked);
+        let is_uncompared = stored.is_some() && !self.may_set_receivers && clear_secrets(&mut asked);
         let prepared = settings::set_command(self.handle, view, &asked)?;
         let (set, mut warnings) = (prepared.set, prepared.notes);
         let uncompared = "the URL and the secrets are not compared, because that needs the role admin";
@@ -428,7 +426,7 @@ impl Context<'_> {
             warnings.retain(|text| !text.contains("stays paused"));
         }
         // The stored URL was chosen by an owner who has since lost the right to it.
-        let obstacle = (is_suspended && self.is_admin && asked.url.trim().is_empty()).then(|| {
+        let obstacle = (is_suspended && self.may_set_receivers && asked.url.trim().is_empty()).then(|| {
             let name = &set.name;
             let next = format!("supply the URL, or check {address} and run `palyra notify resume {name}`");
             Error::invalid("url", "it is needed to resume the suspended receiver", next)
@@ -488,7 +486,9 @@ impl Context<'_> {
                 })
             }),
             Kind::Labels => Id::parse(&name).map(|device_id| {
-                secret_lost_with(view, device_id, labels).inspect(|it| warn(it));
+                losses(view, device_id, &BTreeMap::new(), labels)
+                    .iter()
+                    .for_each(|loss| warn(loss));
                 Change::Label(nodes::Label {
                     device_id,
                     remove: labels.to_vec(),

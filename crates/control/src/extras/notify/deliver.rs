@@ -82,9 +82,10 @@ pub(crate) async fn run(handle: Handle) {
             continue;
         }
         // The key has the time of the last change by an admin, so that a change starts a task without a backoff.
+        let now = handle.now_ms(&handle.view());
         let waiting: Vec<_> = notify::receivers(&handle.view())
             .iter()
-            .filter(|it| it.is_active() && it.unsent() > 0)
+            .filter(|it| it.is_sending(now) && it.unsent() > 0)
             .map(|it| (it.serial, it.set_at))
             .take(at_once)
             .collect();
@@ -99,7 +100,7 @@ pub(crate) async fn run(handle: Handle) {
 /// Returns an active receiver, and its first unsent message after the sequence number `after`.
 fn next_message(handle: &Handle, serial: u64, after: u64) -> Option<(Receiver, Message)> {
     let view = handle.view();
-    let it = notify::by_serial(&view, serial).filter(Receiver::is_active)?;
+    let it = notify::by_serial(&view, serial).filter(|it| it.is_sending(handle.now_ms(&view)))?;
     let message = notify::outbox(&view, &it, after, 1).pop()?;
     Some((it, message))
 }

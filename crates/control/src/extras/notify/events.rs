@@ -64,6 +64,7 @@ pub(crate) const WORKER_QUARANTINED: &str = "worker.quarantined";
 pub(crate) const BACKUP_FAILING: &str = "backup.failing";
 pub(crate) const BACKUP_RECOVERED: &str = "backup.recovered";
 pub(crate) const CERTIFICATE_EXPIRING: &str = "certificate.expiring";
+pub(crate) const OPERATOR_EXPIRING: &str = "operator.expiring";
 pub(crate) const REPLICA_LOST: &str = "replica.lost";
 pub(crate) const REPLICA_BACK: &str = "replica.back";
 pub(crate) const RECEIVER_FAILING: &str = "receiver.failing";
@@ -181,6 +182,11 @@ pub const EVENT_TYPES: &[EventType] = &[
         CERTIFICATE_EXPIRING,
         "A certificate of a CA, a replica or the last admin expires soon",
         &["cert.expiring"],
+    ),
+    EventType::new(
+        OPERATOR_EXPIRING,
+        "An operator's access expires within a week, and their automation with it",
+        &["access.expiring"],
     ),
     EventType::new(
         REPLICA_LOST,

@@ -65,7 +65,7 @@ struct Watch {
     selector: Selector,
     rows: Rows,
     presence: Presence,
-    trackers: [Tracker; 7],
+    trackers: [Tracker; 8],
     health: health::Watch,
     deployments: deployments::Watch,
 }
@@ -128,7 +128,7 @@ impl Watcher {
         }
         for it in all
             .iter()
-            .filter(|it| it.is_active() && it.spec.format() == Format::Journal)
+            .filter(|it| it.is_sending(inputs.now) && it.spec.format() == Format::Journal)
         {
             let batch = palyra_audit::next_batch(view, it, inputs.now);
             self.is_behind |= batch.is_some();
@@ -162,6 +162,7 @@ impl Watcher {
             backups,
             receivers,
             certificates,
+            operators,
             schedules,
             nodes,
         ] = &mut watch.trackers;
@@ -202,6 +203,9 @@ impl Watcher {
                 self.certificates = (now + 10 * SECOND, checks::certificates(view, inputs));
             }
             certificates.step(batch, &conditions::CERTIFICATES, &self.certificates.1);
+        }
+        if conditions::OPERATORS.is_wanted(&it.spec.events) {
+            operators.step(batch, &conditions::OPERATORS, &checks::operators(view, now));
         }
         if let Some(findings) = &self.schedules.findings
             && conditions::SCHEDULES.is_wanted(&it.spec.events)

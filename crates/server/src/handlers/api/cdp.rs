@@ -43,7 +43,7 @@ async fn admit(api: &Api, parts: &Parts, session: &str) -> Result<(Principal, Id
     }
     let principal = api.authenticate(parts, auth::bearer(parts)?).await?;
     api.control
-        .admit_operator(&principal.identity, palyra_state::access::Role::Viewer)?;
+        .admit_operator(&principal.identity, palyra_state::rights::permissions::READ)?;
     Ok((principal, api.control.running_browser(session).await?))
 }
 

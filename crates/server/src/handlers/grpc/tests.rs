@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use http::Request;
 use palyra_pki::PeerIdentity;
 use palyra_state::access::Role;
+use palyra_state::rights::permissions;
 use tonic::Status;
 use tonic::service::Routes;
 use tower::ServiceExt as _;
@@ -155,7 +156,7 @@ async fn removed_operator_is_rejected_by_every_method() {
     let gone = fixture.operator("gone", "admin").await;
     let admin = fixture
         .control
-        .admit_operator(&fixture.admin, Role::Admin)
+        .admit_operator(&fixture.admin, permissions::CONFIGURE)
         .unwrap();
     fixture
         .control

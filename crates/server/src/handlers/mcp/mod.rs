@@ -22,7 +22,7 @@ use palyra_control::{Caller, Class, Control, Error, Origin};
 use palyra_proto::calls::Call;
 use palyra_proto::mcp::v1::{CallMcpRequest, CallMcpResponse};
 use palyra_state::Id;
-use palyra_state::access::Role;
+use palyra_state::rights::permissions::READ;
 use prost::Message;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
@@ -148,17 +148,13 @@ impl Exchange {
 
     /// Whether the caller may make the call with this path.
     fn may(&self, path: &str) -> bool {
-        let row = palyra_control::calls::ACCESS
-            .iter()
-            .find(|(known, _)| *known == path);
-        row.is_some_and(|(_, access)| self.control.admit_local_call(&self.origin.peer, *access).is_ok())
+        let row = palyra_control::calls::row(path);
+        row.is_some_and(|(_, access)| self.control.admit_local_call(&self.origin.peer, access).is_ok())
     }
 
     /// A linearizable view of the records that the caller may see.
     async fn view(&self) -> Result<palyra_replica::View, Error> {
-        let (own, _) = self
-            .control
-            .admit_call(&self.origin.peer, Access::view(Role::Viewer))?;
+        let (own, _) = self.control.admit_call(&self.origin.peer, Access::view(READ))?;
         Ok(own.read(None).await?.0)
     }
 

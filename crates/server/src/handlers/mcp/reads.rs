@@ -8,7 +8,7 @@ use palyra_proto::journal::v1::{SearchHit, SearchRequest};
 use palyra_proto::memory::v1::{ForgetRequest, RecallRequest, RememberRequest};
 use palyra_proto::node::v1::{GetNodeRequest, ListNodesRequest, NodeInfo};
 use palyra_proto::worker::v1::{GetPolicyRequest, ListWorkersRequest};
-use palyra_state::access::Role;
+use palyra_state::rights::permissions::MEMORY;
 use serde_json::{Value, json};
 
 use super::Exchange;
@@ -230,9 +230,7 @@ pub(super) async fn recall(exchange: &Exchange, arguments: &Arguments) -> Outcom
 
 pub(super) async fn forget(exchange: &Exchange, arguments: &Arguments) -> Outcome {
     // The API lets viewers delete their own notes, but a viewer's assistant only reads.
-    exchange
-        .control
-        .admit_operator(&exchange.origin.peer, Role::Operator)?;
+    exchange.control.admit_operator(&exchange.origin.peer, MEMORY)?;
     let request = ForgetRequest {
         request_id: exchange.request_id.clone(),
         id: arguments.text("id"),

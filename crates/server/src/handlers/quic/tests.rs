@@ -12,6 +12,7 @@ use palyra_proto::quic::v1 as wire;
 use palyra_proto::quic::v1::frame::Kind;
 use palyra_quic::frame::Item;
 use palyra_quic::{DEFAULT_MAX_FRAME_BYTES, Reader, VERSION, Writer, method};
+use palyra_state::rights::permissions;
 use prost::Message;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ConnectionError, Endpoint, RecvStream, SendStream};
@@ -385,7 +386,7 @@ async fn removing_an_operator_closes_the_operators_connection() {
     let fixture = Fixture::new(limits()).await;
     let admin = fixture
         .control
-        .admit_operator(&fixture.cluster.admin, palyra_state::access::Role::Admin)
+        .admit_operator(&fixture.cluster.admin, permissions::CONFIGURE)
         .unwrap();
     let csr = KeyPair::generate(&mut rng).unwrap().make_csr().unwrap();
     fixture

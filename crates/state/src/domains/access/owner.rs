@@ -1,5 +1,7 @@
 //! Who owns a record ([`Owner`]), and whether work that outlives its request may still use its owner's rights.
 
+use palyra_types::rights::Right;
+
 use super::{Role, active, check_token, role_with, token};
 use crate::Feature;
 use crate::actor::Actor;
@@ -14,7 +16,7 @@ pub(crate) const TOKEN_ENDED: &str = "the token that made it has ended";
 
 /// Whether a token has the name that `palyra login` gives. A program's token cannot pose as a login by creating one
 /// with such a name, because [`acting_name`] prefers its own.
-fn is_login(name: &str) -> bool {
+pub(super) fn is_login(name: &str) -> bool {
     let suffix = name.strip_prefix("login-").unwrap_or_default();
     suffix.len() == 8 && suffix.bytes().all(|it| it.is_ascii_hexdigit())
 }
@@ -117,7 +119,7 @@ impl<'a> Owner<'a> {
     /// decides who the owner is.
     pub(crate) fn yields_to(self, r: &dyn Read, who: &Principal, may_own: bool) -> bool {
         let is_owner = || !crate::cluster::has(r, Feature::CallerRights) || self.is(r, who);
-        who.role() == Role::Admin || (may_own && is_owner())
+        who.overrides_owners() || (may_own && is_owner())
     }
 }
 
@@ -160,7 +162,8 @@ pub(crate) fn loss_of_rights(
     made_at: u64,
     now: u64,
 ) -> Option<&'static str> {
-    if !active(r, owner).is_ok_and(|owner| owner.role() >= Role::Operator && owner.created_at <= made_at) {
+    if !active(r, owner).is_ok_and(|owner| owner.role() >= Right::Jobs.role() && owner.created_at <= made_at)
+    {
         return Some("its owner was removed, or has lost the role");
     }
     let token = token.filter(|key| *key != operator_role_only())?;

@@ -2,8 +2,8 @@
 
 use super::capacity::{self, Admission};
 use super::{
-    Action, AddOperator, Operator, OperatorStatus, RecoverAdmin, RemoveOperator, Role, SetRole, company,
-    operator, operators, tokens,
+    Action, AddOperator, AddService, Operator, OperatorStatus, RecoverAdmin, RemoveOperator, Role, SetRole,
+    Terms, TransferAutomation, company, operator, operators, pipeline, terms, tokens, usage,
 };
 use crate::identity::{self, Certificate, CertificateKind};
 use crate::read::Read;
@@ -25,6 +25,11 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::CompanySignIn(command) => company::sign_in(txn, command),
         Action::RestoreOperator(command) => company::restore(txn, command),
         Action::ForgetOperator(command) => capacity::forget(txn, command),
+        Action::AddService(command) => add_service(txn, command),
+        Action::TransferAutomation(command) => transfer(txn, command),
+        Action::ExpireOperator(command) => expire(txn, &command.name),
+        Action::RecordUse(command) => usage::record(txn, *command),
+        Action::PipelineSignIn(command) => pipeline::sign_in(txn, command),
         Action::SetLimit(command) => crate::shares::set_limit(txn, command),
     }
 }
@@ -36,8 +41,8 @@ pub(crate) fn active(r: &dyn Read, name: &str) -> Result<Operator, Reject> {
         .ok_or_else(|| Reject::new(Code::NoSuchOperator, [&name]))
 }
 
-/// Whether this operator is an admin and no other admin has a valid certificate at `now`. Removing such an admin would
-/// leave nobody to manage operators.
+/// Whether this operator is a lasting admin and no other one has a valid certificate at `now`. Removing or limiting
+/// such an admin would leave nobody to manage operators.
 pub(crate) fn is_last_admin(r: &dyn Read, name: &str, now: u64) -> bool {
     let (own, others): (Vec<Operator>, Vec<Operator>) =
         admins(r).into_iter().partition(|operator| operator.name == name);
@@ -55,10 +60,10 @@ pub fn last_admin_certificate(r: &dyn Read, now: u64) -> Option<Certificate> {
         .max_by_key(|certificate| certificate.not_after)
 }
 
-/// Active admins who use certificates, whether or not they hold a valid one.
+/// The lasting admins, whether or not they hold a valid certificate.
 fn admins(r: &dyn Read) -> Vec<Operator> {
     let mut all = operators(r);
-    all.retain(|operator| operator.uses_certificates() && operator.role() == Role::Admin);
+    all.retain(Operator::is_lasting_admin);
     all
 }
 
@@ -67,10 +72,50 @@ fn add(txn: &mut Txn<'_>, command: &AddOperator) -> Result<Reply, Reject> {
     check_new(txn, name, Admission::Certificate)?;
     teams::check_restriction(txn, command.role(), command.restriction.as_ref())?;
     admit(txn, name, command.role(), &command.certificate)?;
-    if command.restriction.is_some() {
-        teams::restrict(txn, &mut active(txn, name)?, command.restriction.clone(), "")?;
+    limit_new(txn, name, command.restriction.clone(), command.terms.as_ref())
+}
+
+fn add_service(txn: &mut Txn<'_>, command: &AddService) -> Result<Reply, Reject> {
+    let name = command.name.as_str();
+    check_new(txn, name, Admission::Certificate)?;
+    teams::check_restriction(txn, command.role(), command.restriction.as_ref())?;
+    let service = Operator {
+        is_service: true,
+        ..new_operator(txn, name, command.role())
+    };
+    txn.put(&tables::OPERATORS, name, &service);
+    let detail = [
+        ("role", command.role().as_str().to_owned()),
+        ("service", "true".to_owned()),
+    ];
+    txn.emit("access.operator_added", name, detail);
+    limit_new(txn, name, command.restriction.clone(), command.terms.as_ref())
+}
+
+fn limit_new(
+    txn: &mut Txn<'_>,
+    name: &str,
+    restriction: Option<teams::Restriction>,
+    terms: Option<&Terms>,
+) -> Result<Reply, Reject> {
+    if restriction.is_some() {
+        teams::restrict(txn, &mut active(txn, name)?, restriction, "")?;
+    }
+    if let Some(terms) = terms {
+        terms::set_terms(txn, &mut active(txn, name)?, terms, "")?;
     }
     Ok(Reply::done())
+}
+
+fn new_operator(txn: &Txn<'_>, name: &str, role: Role) -> Operator {
+    Operator {
+        name: name.to_owned(),
+        role: role as i32,
+        status: OperatorStatus::Active as i32,
+        created_at: txn.now,
+        created_by: txn.actor.to_string(),
+        ..Operator::default()
+    }
 }
 
 fn recover(txn: &mut Txn<'_>, command: &RecoverAdmin) -> Result<Reply, Reject> {
@@ -116,17 +161,7 @@ pub(crate) fn admit(
     role: Role,
     certificate: &identity::NewCertificate,
 ) -> Result<(), Reject> {
-    let operator = Operator {
-        name: name.to_owned(),
-        role: role as i32,
-        status: OperatorStatus::Active as i32,
-        created_at: txn.now,
-        created_by: txn.actor.to_string(),
-        removed_at: 0,
-        company: None,
-        restriction: None,
-    };
-    txn.put(&tables::OPERATORS, name, &operator);
+    txn.put(&tables::OPERATORS, name, &new_operator(txn, name, role));
     ca::operator_added(txn, name);
     let fingerprint = identity::record(txn, CertificateKind::Operator, name, certificate, None)?;
     txn.emit(
@@ -140,6 +175,24 @@ pub(crate) fn admit(
     Ok(())
 }
 
+fn transfer(txn: &mut Txn<'_>, command: &TransferAutomation) -> Result<Reply, Reject> {
+    let name = active(txn, &command.name)?.name;
+    let outcome = rights::transfer(txn, &name, &command.transfer, false)?;
+    Ok(rights::report(txn, &name, "", outcome))
+}
+
+fn expire(txn: &mut Txn<'_>, name: &str) -> Result<Reply, Reject> {
+    if !operator(txn, name).is_some_and(|record| record.is_due_for_removal(txn, txn.now)) {
+        return Ok(Reply::done());
+    }
+    let removal = RemoveOperator {
+        name: name.to_owned(),
+        reason: "their access has expired".to_owned(),
+        transfer: None,
+    };
+    remove(txn, &removal)
+}
+
 fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> {
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let name = command.name.as_str();
@@ -148,6 +201,11 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> 
     if is_last_admin(txn, name, txn.now) {
         return Err(Reject::new(Code::LastAdmin, [&name]));
     }
+    let handled = match &command.transfer {
+        Some(transfer) => rights::transfer(txn, name, transfer, true)?,
+        None => rights::Outcome::default(),
+    };
+    terms::forget_expiry(txn, &mut operator);
     operator.set_status(OperatorStatus::Removed);
     operator.removed_at = txn.now;
     txn.put(&tables::OPERATORS, name, &operator);
@@ -160,6 +218,7 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> 
         [
             ("reason", command.reason.clone()),
             ("certificates", certificates.to_string()),
+            ("transferred_to", command.transfer.clone().unwrap_or_default().to),
         ],
     );
     if crate::cluster::has(txn, Feature::Shares) {
@@ -168,7 +227,7 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> 
             (extra.on_operator_removed)(txn, name);
         }
         let reason = format!("operator {name} was removed");
-        return Ok(rights::end(txn, name, Loss::Removal, &reason));
+        return Ok(rights::end_after(txn, name, Loss::Removal, &reason, handled));
     }
     approvals::operator_gone(txn, name, "its operator was removed");
     Ok(Reply::done())

@@ -5,14 +5,17 @@
 //! the hash of a secret; the entry that removes a token's operator or revokes its parent also revokes the token; a
 //! token expires no later than its parent token.
 
+use palyra_types::rights::permissions::{CONFIGURE, ISSUE};
+use palyra_types::rights::{AllowList, Object, Right, areas};
+
 use super::delegates::{check_delegated, delegate};
-use super::{CompanySignIn, Role, operator};
+use super::{CompanySignIn, CreateToken, OpenSession, RevokeToken, Role, Usage, terms};
 use crate::actor::Actor;
 use crate::ids::{Digest, Fingerprint, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
-use crate::rights::{self, Loss};
+use crate::rights::{self, Loss, Rights};
 use crate::tables::{TOKENS, TOKENS_OF, Text};
 use crate::txn::Txn;
 use crate::{check, limits, teams};
@@ -82,6 +85,15 @@ pub struct Token {
     /// The limits of the token and its descendants, in addition to those of their operator.
     #[prost(message, optional, tag = "20")]
     pub restriction: Option<crate::teams::Restriction>,
+    /// The only rights of the token and its descendants. Their operator's list applies too.
+    #[prost(message, optional, tag = "21")]
+    pub allow: Option<AllowList>,
+    /// Whether a pipeline's job got this API token by signing in.
+    #[prost(bool, tag = "22")]
+    pub is_of_pipeline: bool,
+    /// The rights that the token has used, if it has used any since feature level 7.
+    #[prost(message, optional, tag = "23")]
+    pub usage: Option<Usage>,
 }
 
 impl Token {
@@ -101,6 +113,12 @@ impl Token {
     pub fn is_browser(&self) -> bool {
         self.kind() != TokenKind::Api
     }
+
+    /// Whether the token acts under its operator's name and not its own, so that its work may outlive it.
+    #[must_use]
+    pub fn stands_for_operator(&self) -> bool {
+        self.is_browser() || self.is_of_pipeline
+    }
 }
 
 /// Index entry that maps (operator, token name) to the token's key.
@@ -109,73 +127,6 @@ pub struct TokenKey {
     /// The token's storage key, derived from the hash of its secret by [`token_key`].
     #[prost(message, required, tag = "1")]
     pub key: Fingerprint,
-}
-
-/// Creates a token for the caller. Actor: operator. Reply: `Done`.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct CreateToken {
-    /// The token's name.
-    #[prost(string, tag = "1")]
-    pub name: String,
-    /// The token's role, at most the caller's.
-    #[prost(enumeration = "Role", tag = "2")]
-    pub role: i32,
-    /// The token's storage key, derived from the hash of its secret by [`token_key`].
-    #[prost(message, required, tag = "3")]
-    pub key: Fingerprint,
-    /// The token's lifetime in milliseconds.
-    #[prost(uint64, tag = "4")]
-    pub ttl_ms: u64,
-    /// If set, creates a browser sign-in secret; `name` and `ttl_ms` are then the session's ULID and lifetime.
-    #[prost(bool, tag = "5")]
-    pub browser: bool,
-    /// Whether the token may add operators, replicas and root CAs.
-    #[prost(bool, tag = "6")]
-    pub issue_credentials: bool,
-    /// Forbids the token and its descendants to decide approvals or change the approval policy. Needs feature level 5.
-    #[prost(bool, tag = "7")]
-    pub no_approve: bool,
-    /// Lets an API token connect to the ports of nodes, if the caller's credential can. Needs feature level 6.
-    #[prost(bool, tag = "8")]
-    pub connect: bool,
-    /// A restriction beyond that of the caller's credential. Needs feature level 6.
-    #[prost(message, optional, tag = "9")]
-    pub restriction: Option<crate::teams::Restriction>,
-    /// Lets the token own everything that its operator owns, if the caller does. Needs feature level 7.
-    #[prost(bool, tag = "10")]
-    pub shared_ownership: bool,
-}
-
-/// Exchanges a sign-in secret for a session. Actor: replica. Reply: `Done`.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct OpenSession {
-    /// The key of the sign-in secret.
-    #[prost(message, required, tag = "1")]
-    pub sign_in: Fingerprint,
-    /// The key of the session's secret.
-    #[prost(message, required, tag = "2")]
-    pub key: Fingerprint,
-    /// The browser's address.
-    #[prost(string, tag = "3")]
-    pub source: String,
-}
-
-/// Revokes a token and its descendants, and stops their work. Actor: the token's operator, the token itself, its
-/// parent, or an admin. Reply: `Done` or `Stopped`.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct RevokeToken {
-    /// The operator who owns the token.
-    #[prost(string, tag = "1")]
-    pub operator: String,
-    /// The token's name.
-    #[prost(string, tag = "2")]
-    pub name: String,
-    /// The reason for the revocation; may be empty.
-    #[prost(string, tag = "3")]
-    pub reason: String,
-    /// Revoke a browser session: `name` is then the session's ULID.
-    #[prost(bool, tag = "4")]
-    pub browser: bool,
 }
 
 /// The key under which a token is stored: the hash of its secret, with a prefix that marks it as a token.
@@ -243,14 +194,6 @@ pub fn role_with(r: &dyn Read, operator_role: Role, shown: Fingerprint) -> Role 
     }
 }
 
-/// Rejects a token that lacks `issue_credentials`. Certificates always pass.
-pub(crate) fn check_issuer(r: &dyn Read, shown: Fingerprint) -> Result<(), Reject> {
-    if is_token_key(shown) && !token(r, shown).is_some_and(|token| token.issue_credentials) {
-        return Err(Reject::new(Code::TokenCannotIssue, []));
-    }
-    Ok(())
-}
-
 pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, Reject> {
     let name = command.name.as_str();
     let (owner, shown) = asker(txn, "access.create_token")?;
@@ -303,9 +246,11 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
         source: String::new(),
         no_approve: command.no_approve || parent.as_ref().is_some_and(|parent| parent.no_approve),
         // A token acts under the name of the token that created it, and so owns the same.
-        shared_ownership: command.shared_ownership || parent.is_some_and(|parent| parent.shared_ownership),
+        shared_ownership: command.shared_ownership
+            || parent.as_ref().is_some_and(|parent| parent.shared_ownership),
         connect: command.connect,
-        left_project: false,
+        allow: command.allow.clone().or(parent.and_then(|parent| parent.allow)),
+        ..Token::default()
     };
     store(txn, command.key, &made);
     emit_created(txn, action, noun, &made);
@@ -328,6 +273,10 @@ fn emit_created(txn: &mut Txn<'_>, action: &'static str, noun: &'static str, mad
             flag("shared_ownership", made.shared_ownership),
             limit,
             work_only,
+            (
+                "allow",
+                made.allow.as_ref().map(AllowList::to_string).unwrap_or_default(),
+            ),
         ],
     );
 }
@@ -339,12 +288,18 @@ fn flag(name: &'static str, is_set: bool) -> (&'static str, String) {
 
 /// Checks that the new token may do no more than the credential `shown`.
 fn check_rights(txn: &Txn<'_>, owner: &str, shown: Fingerprint, command: &CreateToken) -> Result<(), Reject> {
-    need_role(txn, owner, shown, command.role())?;
+    let own = Rights::of(txn, owner, shown);
+    own.check_role(command.role())?;
     if command.issue_credentials {
-        check_issuer(txn, shown)?;
+        rights::decide(txn, &own, ISSUE)?;
     }
     if command.connect {
-        crate::ports::check_credential(txn, shown)?;
+        rights::check_connect_option(txn, shown)?;
+    }
+    if let Some(list) = &command.allow {
+        check_list(list, command)?;
+        list.permissions()
+            .try_for_each(|permission| rights::decide(txn, &own, permission))?;
     }
     if command.shared_ownership {
         super::owner::check_owns_all(txn)?;
@@ -352,6 +307,27 @@ fn check_rights(txn: &Txn<'_>, owner: &str, shown: Fingerprint, command: &Create
     let asked = command.restriction.as_ref();
     teams::check_restriction(txn, command.role(), asked)?;
     teams::check_known(txn, asked.and_then(|it| it.teams.as_ref()))
+}
+
+/// Refuses a list that contradicts the token's other options.
+fn check_list(list: &AllowList, command: &CreateToken) -> Result<(), Reject> {
+    let work_only = command.restriction.as_ref().is_some_and(|limit| limit.work_only);
+    let lacking = [
+        (Right::Devices, work_only, "--work-only"),
+        (Right::Approve, command.no_approve, "--no-approve"),
+    ];
+    terms::check_list(list, command.role(), &lacking)?;
+    if command.issue_credentials {
+        let cause = "a token that issues credentials could add an admin without a list";
+        return Err(check::invalid("--allow", &cause));
+    }
+    if command.connect != list.allows(Right::Connect, Object::Any) {
+        return Err(check::invalid(
+            "--connect",
+            &"it has no effect unless --allow has connect",
+        ));
+    }
+    Ok(())
 }
 
 fn check_fields(command: &CreateToken) -> Result<(), Reject> {
@@ -391,18 +367,6 @@ fn is_name(name: &str, browser: bool) -> bool {
     } else {
         check::is_short_name(name)
     }
-}
-
-fn need_role(r: &dyn Read, asker: &str, shown: Fingerprint, needed: Role) -> Result<(), Reject> {
-    let role = operator(r, asker).map_or(Role::Viewer, |operator| operator.role());
-    let role = role_with(r, role, shown);
-    if role < needed {
-        return Err(Reject::new(
-            Code::RoleTooLow,
-            [&asker, &role.as_str(), &needed.as_str()],
-        ));
-    }
-    Ok(())
 }
 
 pub(super) fn open_session(txn: &mut Txn<'_>, command: &OpenSession) -> Result<Reply, Reject> {
@@ -461,14 +425,8 @@ pub(super) fn open_company_session(
         created_at: txn.now,
         expires_at: txn.now.saturating_add(command.ttl_ms),
         kind: TokenKind::Session as i32,
-        parent: None,
-        issue_credentials: false,
         source: command.source.clone(),
-        no_approve: false,
-        connect: false,
-        shared_ownership: false,
-        left_project: false,
-        restriction: None,
+        ..Token::default()
     };
     store(txn, command.key, &session);
     let detail = [
@@ -493,8 +451,9 @@ pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeToken) -> Result<Reply, 
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let (asker, shown) = asker(txn, "access.revoke_token")?;
     let (owner, name) = (command.operator.as_str(), command.name.as_str());
+    let own = Rights::of(txn, asker, shown);
     if asker != owner {
-        need_role(txn, asker, shown, Role::Admin)?;
+        rights::decide(txn, &own, CONFIGURE.on(areas::ACCESS))?;
     }
     let found = Some(name)
         .filter(|name| check::is_short_name(owner) && is_name(name, command.browser))
@@ -508,8 +467,11 @@ pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeToken) -> Result<Reply, 
     if let Some(acting) = token(txn, shown).filter(|_| key != shown && found.parent != Some(shown)) {
         // Programs need the admin role to revoke other tokens. A session that no token created counts as a person.
         let in_person = acting.is_browser() && acting.parent.is_none_or(|parent| !is_token_key(parent));
-        let needed = if in_person { found.role() } else { Role::Admin };
-        need_role(txn, asker, shown, needed)?;
+        if in_person {
+            own.check_role(found.role())?;
+        } else {
+            rights::decide(txn, &own, CONFIGURE.on(areas::ACCESS))?;
+        }
     }
     end(txn, key, &found, &command.reason);
     revoke_children(txn, owner, key);
@@ -517,7 +479,7 @@ pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeToken) -> Result<Reply, 
         true => ("session", command.reason == SIGNED_OUT),
         false => (
             "token",
-            command.reason == LOGGED_OUT && name.starts_with("login-"),
+            command.reason == LOGGED_OUT && (name.starts_with("login-") || found.is_of_pipeline),
         ),
     };
     if is_sign_out && key == shown {
@@ -561,7 +523,7 @@ pub(super) fn operator_gone(txn: &mut Txn<'_>, owner: &str) {
 
 /// Deletes the operator's expired tokens and returns the valid ones. A token that only a recent jump of log time has
 /// expired is kept, unless a new one is to have its name.
-fn forget_expired(txn: &mut Txn<'_>, owner: &str, new_name: &str) -> Vec<Token> {
+pub(super) fn forget_expired(txn: &mut Txn<'_>, owner: &str, new_name: &str) -> Vec<Token> {
     let mut live = Vec::new();
     let now = crate::clock::deletion_time(txn, txn.now);
     for (key, token) in tokens(txn, Some(owner)) {
@@ -574,7 +536,7 @@ fn forget_expired(txn: &mut Txn<'_>, owner: &str, new_name: &str) -> Vec<Token> 
     live
 }
 
-fn store(txn: &mut Txn<'_>, key: Fingerprint, token: &Token) {
+pub(super) fn store(txn: &mut Txn<'_>, key: Fingerprint, token: &Token) {
     txn.put(&TOKENS, key, token);
     txn.put(
         &TOKENS_OF,

@@ -3,6 +3,7 @@
 //! Invariants: the requester never allows such an approval, whatever the four-eyes setting is; it names nodes by their
 //! ids, so a later rename or label adds none; it ends when the requester or the approver loses the right to it.
 
+use palyra_types::rights::permissions::CONNECT;
 use prost::Message as _;
 
 use super::store::{forget, standing};
@@ -156,7 +157,7 @@ fn check_duration(r: &dyn Read, duration_ms: u64) -> Result<(), Reject> {
 
 pub(crate) fn request_access(txn: &mut Txn<'_>, command: &RequestAccess) -> Result<(), Reject> {
     let owner = ports::principal(txn, txn.actor)?;
-    ports::check_principal(txn, &owner, txn.actor.credential())?;
+    crate::rights::require(txn, txn.actor, CONNECT)?;
     check_request(txn, command)?;
     forget(txn);
     decide::check_room(txn)?;

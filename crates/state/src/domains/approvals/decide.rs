@@ -1,5 +1,7 @@
 //! The lifecycle of an approval: opening, deciding, withdrawing and expiring.
 
+use palyra_types::rights::permissions::APPROVE;
+
 use super::approved_run::is_forbidden;
 use super::queries::may_decide;
 use super::store::{live_of, put_approval, standing, standing_of};
@@ -7,13 +9,15 @@ use super::{
     Approval, ApprovalState, Decide, Grant, GrantState, Prompt, Risk, Scope, Subject, Withdraw, approval,
     approval_status, grant, grants, policy, totals,
 };
+use crate::access::Owner;
 use crate::actor::Actor;
 use crate::ids::Id;
+use crate::policy::Principal;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::shares::{self, Pool};
 use crate::txn::Txn;
-use crate::{check, limits};
+use crate::{Feature, check, cluster, limits, rights};
 
 /// Stores a new pending approval.
 pub(super) fn open(txn: &mut Txn<'_>, subject: Subject, subject_id: Id, new: Approval) {
@@ -23,6 +27,7 @@ pub(super) fn open(txn: &mut Txn<'_>, subject: Subject, subject_id: Id, new: App
         state: ApprovalState::Pending as i32,
         requested_at: txn.now,
         covered: u64::from(subject == Subject::Grant),
+        requested_by_token: requesting_token(txn, &new),
         ..new
     };
     put_approval(txn, None, &new);
@@ -44,6 +49,26 @@ pub(super) fn open(txn: &mut Txn<'_>, subject: Subject, subject_id: Id, new: App
             ),
         ],
     );
+}
+
+/// The value of [`Approval::requested_by_token`]. The leader opens the approval of a rollout for its owner.
+fn requesting_token(txn: &Txn<'_>, new: &Approval) -> String {
+    match &new.rollout {
+        Some(scope) if cluster::has(txn, Feature::NamedRights) => scope.owner.token.clone(),
+        _ => txn.owning_token(),
+    }
+}
+
+/// The operator or token that asked for an approval.
+fn requester(approval: &Approval) -> Owner<'_> {
+    Owner {
+        operator: approval
+            .requested_by
+            .strip_prefix("operator/")
+            .unwrap_or_default(),
+        token: &approval.requested_by_token,
+        since: approval.requested_at,
+    }
 }
 
 /// Rejects a new approval for a grant if too many approvals are pending or stored.
@@ -77,8 +102,12 @@ pub(super) fn covering(txn: &Txn<'_>, asker: &str, asked: &super::Grant, risk: R
         (Some(_), None) => false,
         (None, _) => !policy(txn).forbid_unbound(),
     };
+    // The approver saw who asked, so a decision for a person does not cover their tokens.
+    let caller = Principal::of(txn, txn.actor).filter(|_| cluster::has(txn, Feature::NamedRights));
+    let showed_caller = |known: &Approval| caller.as_ref().is_none_or(|who| requester(known).is(txn, who));
     let covers = |known: &Approval| {
         showed_secrets(known)
+            && showed_caller(known)
             && showed_run(known)
             && may_decide(txn, known)
             && !(four_eyes && known.decided_by == asker)
@@ -222,6 +251,7 @@ pub(super) fn close(
     // Withdrawing a decision keeps the original approver on record; the journal shows who withdrew it.
     if before.state() == ApprovalState::Pending {
         after.decided_by = txn.actor.to_string();
+        after.decided_by_token = txn.owning_token();
         after.decided_at = txn.now;
         after.reason = reason.to_owned();
     }
@@ -264,7 +294,7 @@ pub(super) fn withdraw(txn: &mut Txn<'_>, command: &Withdraw) -> Result<Reply, R
     if found.subject() == Subject::Pairing {
         return Err(Reject::new(Code::ApprovalOfPairing, [&id]));
     }
-    check_no_veto(txn, &found.requested_by)?;
+    check_no_veto(txn, requester(&found))?;
     match (found.state(), approval_status(&found, txn.now)) {
         (ApprovalState::Withdrawn, _) => Ok(Reply::done()),
         (_, ApprovalState::Pending) => {
@@ -280,15 +310,29 @@ pub(super) fn withdraw(txn: &mut Txn<'_>, command: &Withdraw) -> Result<Reply, R
     }
 }
 
-/// Stops a `no_approve` token from withdrawing another operator's request, which would amount to denying it.
-pub(super) fn check_no_veto(txn: &Txn<'_>, requested_by: &str) -> Result<(), Reject> {
-    // A grant stores the requester as `NAME`, and an approval as `operator/NAME`.
-    let requester = requested_by.strip_prefix("operator/").unwrap_or(requested_by);
-    let is_own = matches!(txn.actor, Actor::Operator { name, .. } if name == requester);
-    let token = crate::access::token(txn, txn.actor.credential());
-    match token.filter(|token| token.no_approve && !is_own) {
-        Some(token) => Err(Reject::new(Code::TokenCannotApprove, [&token.name])),
-        None => Ok(()),
+/// Lets only a credential that may approve withdraw another's request, because that amounts to denying it.
+pub(super) fn check_no_veto(txn: &Txn<'_>, requester: Owner<'_>) -> Result<(), Reject> {
+    let Some(caller) = Principal::of(txn, txn.actor) else {
+        return Ok(());
+    };
+    let is_own = match cluster::has(txn, Feature::NamedRights) {
+        true => requester.is(txn, &caller),
+        false => requester.operator == caller.operator,
+    };
+    if is_own {
+        return Ok(());
+    }
+    rights::require(txn, txn.actor, APPROVE)
+}
+
+/// Makes a decision rest on another operator than its approver.
+pub(crate) fn uphold(txn: &mut Txn<'_>, id: Id, operator: &str) {
+    if let Some(before) = approval(txn, id) {
+        let after = Approval {
+            upheld_by: operator.to_owned(),
+            ..before.clone()
+        };
+        put_approval(txn, Some(&before), &after);
     }
 }
 

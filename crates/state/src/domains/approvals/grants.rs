@@ -8,6 +8,7 @@ use super::{
 };
 use crate::actor::Actor;
 use crate::ids::Id;
+use crate::policy::Principal;
 use crate::reject::{Code, Reject};
 use crate::reply::{GrantCreated, Reply};
 use crate::runs::StartRun;
@@ -171,7 +172,12 @@ fn cover(txn: &mut Txn<'_>, new: &mut Grant, known: &Approval) {
 fn ask(txn: &mut Txn<'_>, new: &Grant, command: &CreateGrant) -> Result<(), Reject> {
     decide::check_room(txn)?;
     let rules = policy(txn);
-    let mut title = format!("{} asks to run {}", new.requested_by, new.tool);
+    let requester = Principal {
+        operator: new.requested_by.clone(),
+        token: txn.owning_token(),
+        ..Principal::default()
+    };
+    let mut title = format!("{requester} asks to run {}", new.tool);
     // Name the secrets in the title, because lists and older clients show nothing else.
     let names: Vec<&str> = new.secrets.iter().map(|usage| usage.name.as_str()).collect();
     match names.as_slice() {

@@ -1,8 +1,10 @@
 //! Queries on approvals and grants. Their effective state depends on the time and on the approver's current rights.
 
+use palyra_types::rights::Right;
+
 use super::approved_run::is_forbidden;
 use super::{Approval, ApprovalState, Grant, GrantState, Policy, Totals};
-use crate::access::{self, OperatorStatus, Role};
+use crate::access::{self, OperatorStatus};
 use crate::ids::Id;
 use crate::limits;
 use crate::read::Read;
@@ -121,11 +123,15 @@ pub fn grant_status(r: &dyn Read, grant: &Grant, now: u64) -> GrantState {
 
 /// Whether the approver has been active ever since the decision and still has a role that may decide approvals.
 pub(super) fn may_decide(r: &dyn Read, approval: &Approval) -> bool {
+    if !approval.upheld_by.is_empty() {
+        // The entry that ends this operator's access also withdraws the decision.
+        return true;
+    }
     let name = approval.decided_by.strip_prefix("operator/");
     name.and_then(|name| access::operator(r, name))
         .is_some_and(|known| {
             known.status() == OperatorStatus::Active
-                && known.role() >= Role::Operator
+                && known.role() >= Right::Approve.role()
                 && known.created_at <= approval.decided_at
         })
 }

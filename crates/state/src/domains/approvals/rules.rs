@@ -1,17 +1,23 @@
 //! Applies the approval and grant commands.
 
 use super::{Action, Expire, Policy, SetPolicy, decide, grants, policy};
+use crate::access::Owner;
 use crate::reject::Reject;
 use crate::reply::{Counted, Reply};
 use crate::txn::Txn;
-use crate::{check, limits, tables};
+use crate::{check, limits, rights, tables};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
         Action::CreateGrant(command) => grants::create_by_hand(txn, command),
         Action::RevokeGrant(command) => {
             if let Some(found) = super::grant(txn, command.grant_id) {
-                decide::check_no_veto(txn, &found.requested_by)?;
+                let requester = Owner {
+                    operator: &found.requested_by,
+                    token: &rights::token_of(txn, rights::Kind::Grant, found.id),
+                    since: found.created_at,
+                };
+                decide::check_no_veto(txn, requester)?;
             }
             grants::revoke(txn, command)
         }

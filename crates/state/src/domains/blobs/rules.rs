@@ -228,7 +228,7 @@ fn commit(txn: &mut Txn<'_>, command: &CommitBlob) -> Result<Reply, Reject> {
 fn remove(txn: &mut Txn<'_>, command: &RemoveBlob) -> Result<usize, Reject> {
     let digest = command.digest;
     let who = Principal::of(txn, txn.actor).unwrap_or_default();
-    let (is_admin, name) = (who.role() == Role::Admin, who.operator.clone());
+    let (is_admin, name) = (who.overrides_owners(), who.operator.clone());
     let is_own = |it: &super::Reference| is_admin || is_own_upload(txn, &who, it);
     let mut found = Vec::new();
     if command.force {

@@ -1,23 +1,37 @@
 //! Applies the commands of the catalog, and decides who may change a name.
 
 use palyra_types::names::KEYS;
+use palyra_types::rights::Right;
 
 use super::{
     AGENT, Action, Bundle, CAPABILITIES, Content, INSTALL, PARTS, Push, Remove, UPGRADE, VERSIONS, bundle,
     names, owner, versions,
 };
-use crate::access::{self, Role};
+use crate::access;
 use crate::actor::Actor;
 use crate::blobs::{self, Holder};
-use crate::ids::Digest;
+use crate::command::Envelope;
+use crate::ids::{Digest, Id};
 use crate::policy::Principal;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
+use crate::rights::Rights;
 use crate::shares::{self, Pool, Pooled};
 use crate::tables::{BUNDLE_OWNERS, BUNDLE_TEAMS, BUNDLES, Text};
 use crate::txn::Txn;
-use crate::{Feature, check, limits, rollouts, teams};
+use crate::{Feature, admit, check, limits, rollouts, teams};
+
+impl Bundle {
+    /// The credential that pushed the version, as `OPERATOR` or `OPERATOR/TOKEN`.
+    #[must_use]
+    pub fn pusher(&self) -> String {
+        match self.token.as_str() {
+            "" => self.pushed_by.clone(),
+            token => format!("{}/{token}", self.pushed_by),
+        }
+    }
+}
 
 impl Pooled for Bundle {
     fn takes(&self) -> impl Iterator<Item = (Pool, &str, u64)> {
@@ -77,10 +91,13 @@ fn check_content(content: &Content) -> Result<(), Reject> {
 }
 
 /// Checks that the actor may push and remove versions of the name, and returns the actor's name.
-fn check_owner(r: &dyn Read, actor: &Actor, name: &str) -> Result<String, Reject> {
+///
+/// # Errors
+/// [`Code::BundleNotYours`], [`Code::AgentBundleForAdmins`].
+pub fn check_owner(r: &dyn Read, actor: &Actor, name: &str) -> Result<String, Reject> {
     let who = Principal::of(r, actor).ok_or_else(|| Reject::new(Code::NoSuchOperator, [actor]))?;
     let allowed = match owner(r, name) {
-        _ if who.role() == Role::Admin => return Ok(who.operator),
+        _ if who.overrides_owners() => return Ok(who.operator),
         _ if name == AGENT => return Err(Reject::new(Code::AgentBundleForAdmins, [])),
         Some(owner) if owner.is_empty() => "admins".to_owned(),
         Some(owner) if owner != who.operator => format!("{owner} and admins"),
@@ -90,6 +107,21 @@ fn check_owner(r: &dyn Read, actor: &Actor, name: &str) -> Result<String, Reject
         Code::BundleNotYours,
         [&name, &allowed, &who.operator],
     ))
+}
+
+/// Checks that a credential's teams may change the versions of a name.
+///
+/// # Errors
+/// [`Code::NameOutsideTeams`].
+pub fn check_name_for_teams(r: &dyn Read, rights: &Rights, name: &str) -> Result<(), Reject> {
+    let push = Push {
+        content: Content {
+            name: name.to_owned(),
+            ..Content::default()
+        },
+        ..Push::default()
+    };
+    teams::admit(r, rights, &push.into())
 }
 
 /// Lets a token remove a version, or hand over a name, only if it has pushed that version or all those of the name.
@@ -148,7 +180,8 @@ pub fn check_push(r: &dyn Read, actor: &Actor, command: &Push) -> Result<String,
     let new = &command.content;
     check_content(new)?;
     let r = r.whole();
-    teams::admit(r, actor, &command.clone().into())?;
+    // A dry run has no entry, whose admission would check this.
+    admit::may(r, &Envelope::new(Id::ZERO, actor.clone(), command.clone()))?;
     teams::check_known(r, command.teams.as_ref())?;
     check_teams(r, actor, command)?;
     let pusher = check_owner(r, actor, &new.name)?;
@@ -159,13 +192,17 @@ pub fn check_push(r: &dyn Read, actor: &Actor, command: &Push) -> Result<String,
         if command.owner != pusher {
             check_token(r, actor, &new.name, &versions(r, &new.name))?;
         }
-        if access::active(r, &command.owner)?.role() < Role::Operator {
+        if access::active(r, &command.owner)?.role() < Right::Push.role() {
             return Err(check::invalid("the owner", &"a viewer cannot push bundles"));
         }
     }
     match bundle(r, &new.name, &new.version) {
         Some(old) if old.content.manifest != new.manifest || old.content.archives != new.archives => {
-            Err(Reject::new(Code::BundleDiffers, [&new.label(), &old.pushed_by]))
+            let pusher = match crate::cluster::has(r, Feature::NamedRights) {
+                true => old.pusher(),
+                false => old.pushed_by,
+            };
+            Err(Reject::new(Code::BundleDiffers, [&new.label(), &pusher]))
         }
         None if BUNDLES.suffixes(r, Text(&new.name), VERSIONS).len() >= VERSIONS => {
             Err(Reject::new(Code::TooManyVersions, [&new.name, &VERSIONS]))
@@ -311,6 +348,19 @@ fn remove(txn: &mut Txn<'_>, Remove { name, version }: &Remove) -> Result<(), Re
         }
     }
     Ok(())
+}
+
+/// Gives the names of the operator `from` to `to`, as far as that operator `may_push` them.
+pub(crate) fn hand_over(txn: &mut Txn<'_>, from: &str, to: &str, may_push: &dyn Fn(&dyn Read, &str) -> bool) {
+    let mut owned = names(txn);
+    owned.retain(|name| owner(txn, name).is_some_and(|owner| owner == from) && may_push(txn, name));
+    for name in &owned {
+        txn.put(&BUNDLE_OWNERS, name.as_str(), &to.to_owned());
+    }
+    if !owned.is_empty() {
+        let detail = [("from", from.to_owned()), ("to", to.to_owned())];
+        txn.emit("bundle.owner_changed", owned.join(" "), detail);
+    }
 }
 
 /// Leaves a removed operator's names to the admins. The versions stay, because machines and rollouts depend on them.

@@ -81,6 +81,7 @@ fn cluster(txn: &mut Txn<'_>, fix: Correction) {
 
 fn credentials(txn: &mut Txn<'_>, fix: Correction) {
     txn.change_all(&t::OPERATORS, |it| {
+        it.expires_at = fix.extendable_expiry(it.expires_at);
         fix.fields([&mut it.created_at, &mut it.removed_at])
     });
     txn.change_all(&t::FORGOTTEN, |it| {
@@ -93,6 +94,7 @@ fn credentials(txn: &mut Txn<'_>, fix: Correction) {
             fix.earlier_expiry(it.expires_at)
         };
         fix.fields([&mut it.created_at]);
+        fix.fields(it.usage.as_mut().map(|usage| &mut usage.since));
     });
     txn.change_all(&t::ENROLMENT_KEYS, |it| {
         it.expires_at = if it.created_at >= fix.wrong_since() {

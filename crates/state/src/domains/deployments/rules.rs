@@ -395,7 +395,18 @@ fn own_rollouts(
 }
 
 fn may_continue(txn: &Txn<'_>, caller: &Principal, rollout: &Rollout) -> bool {
-    Owner::of(&rollout.owner, rollout.created_at).yields_to(txn, caller, true)
+    let since = rights::owned_since(txn, Kind::Rollout, rollout.id, rollout.created_at);
+    Owner::of(&rollout.owner, since).yields_to(txn, caller, true)
+}
+
+/// Makes a revision's rollout use the rights of another operator. The revision keeps its author.
+pub(crate) fn hand_over(txn: &mut Txn<'_>, rollout_id: Id, owner: Principal) {
+    let mut deployments = all(txn).into_iter();
+    if let Some(mut deployment) = deployments.find(|deployment| deployment.latest_rollout == rollout_id) {
+        deployment.operator.clone_from(&owner.operator);
+        txn.put(&DEPLOYMENTS, deployment.name.as_str(), &deployment);
+    }
+    rollouts::set_owner(txn, rollout_id, owner);
 }
 
 fn resume(

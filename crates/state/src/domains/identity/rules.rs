@@ -5,7 +5,7 @@ use super::{
     RenameDevice, RenewOperatorCertificate, RevokeDevice, RevokeOperatorCertificate, bans,
     certificate_by_fingerprint, certificates_of, device, device_of_key, renewal,
 };
-use crate::access::{self, OperatorStatus};
+use crate::access::{self};
 use crate::actor::Actor;
 use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
@@ -45,16 +45,14 @@ pub(crate) fn is_valid(r: &dyn Read, actor: &Actor, now: u64) -> Result<bool, Re
             Some(replica) if replica.is_member() => Ok(false),
             _ => Err(Reject::new(Code::ReplicaUnknown, [id])),
         },
-        Actor::Operator { name, fingerprint } => match access::operator(r, name) {
-            None => Err(Reject::new(Code::CertificateUnknown, [fingerprint])),
-            Some(operator) if operator.status() == OperatorStatus::Removed => {
-                Err(Reject::new(Code::OperatorRemoved, [name]))
+        Actor::Operator { name, fingerprint } => {
+            let unknown = || Reject::new(Code::CertificateUnknown, [fingerprint]);
+            access::operator(r, name).ok_or_else(unknown)?.check_access(now)?;
+            if access::is_token_key(*fingerprint) {
+                return access::check_token(r, *fingerprint, name, now).map(|()| false);
             }
-            Some(_) if access::is_token_key(*fingerprint) => {
-                access::check_token(r, *fingerprint, name, now).map(|()| false)
-            }
-            Some(_) => check_certificate(r, *fingerprint, CertificateKind::Operator, name, now),
-        },
+            check_certificate(r, *fingerprint, CertificateKind::Operator, name, now)
+        }
         Actor::Node {
             device_id,
             fingerprint,
@@ -161,6 +159,7 @@ fn rename_device(txn: &mut Txn<'_>, command: &RenameDevice) -> Result<Reply, Rej
     }
     rename(txn, id, &found.name, name);
     let before = std::mem::replace(&mut found.name, name.to_owned());
+    found.has_trusted_name = super::is_name_trusted(txn);
     txn.put(&tables::DEVICES, id, &found);
     txn.emit(
         "identity.device_renamed",
@@ -420,7 +419,7 @@ pub(super) fn use_of(reason: &str, before: &str) -> String {
 fn renew_operator(txn: &mut Txn<'_>, command: &RenewOperatorCertificate) -> Result<Reply, Reject> {
     let name = command.name.as_str();
     // No release proposes this command for such a person, so the check needs no feature level.
-    if access::active(txn, name)?.company.is_some() {
+    if !access::active(txn, name)?.uses_certificates() {
         return Err(check::invalid("the operator", &"they use the company sign-in"));
     }
     let fingerprint = record_unused(txn, CertificateKind::Operator, name, &command.certificate, 0)?;

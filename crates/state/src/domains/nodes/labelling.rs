@@ -66,7 +66,8 @@ pub(super) fn label(txn: &mut Txn<'_>, command: &Label) -> Result<Reply, Reject>
     }
     let mut gained = command.set.clone();
     gained.retain(|name, value| before.get(name) != Some(value));
-    crate::vault::check_labelling(txn, &gained, &crate::teams::of_device(txn, id))?;
+    let team = crate::teams::of_device(txn, id);
+    crate::vault::check_labelling(txn, &gained, &team)?;
     device.labels.retain(|name, _| !command.remove.contains(name));
     device.labels.extend(command.set.clone());
     if device.labels.len() > limits::LABELS {
@@ -76,6 +77,8 @@ pub(super) fn label(txn: &mut Txn<'_>, command: &Label) -> Result<Reply, Reject>
     if device.labels == before {
         return Ok(Reply::done());
     }
+    let labels = device.labels.clone();
+    super::check_losses(txn, id, &crate::vault::Recipient { labels, team })?;
     txn.put(&tables::DEVICES, id, &device);
     ownership::release_labels(txn, id, command.remove.iter());
     let detail = [
@@ -138,15 +141,32 @@ pub fn merge_labels(
 /// A device's effective labels: those that its node claims, overridden by those that operators set.
 #[must_use]
 pub fn labels(r: &dyn Read, device_id: Id) -> BTreeMap<String, String> {
+    labels_with(r, device_id, operator_labels(r, device_id))
+}
+
+fn labels_with(
+    r: &dyn Read,
+    device_id: Id,
+    by_operators: BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
     let mut claimed = claimed_labels(r, device_id);
     claimed.retain(|name, _| !name.starts_with(PREFIX) || cluster::has(r, Feature::LabelsNamedLikeFacts));
-    merge_labels(claimed, operator_labels(r, device_id))
+    merge_labels(claimed, by_operators)
 }
 
 /// The map that a selector is matched against: the effective labels, and each fact under its name with the prefix.
 #[must_use]
 pub fn selectable(r: &dyn Read, device_id: Id) -> BTreeMap<String, String> {
-    let mut all = labels(r, device_id);
+    selectable_with(r, device_id, operator_labels(r, device_id))
+}
+
+/// Like [`selectable`], if the device had these operator labels.
+pub(super) fn selectable_with(
+    r: &dyn Read,
+    device_id: Id,
+    by_operators: BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    let mut all = labels_with(r, device_id, by_operators);
     for (name, value) in facts(r, device_id) {
         all.insert(format!("{PREFIX}{name}"), value.clone());
         if name.starts_with(BUNDLE) {

@@ -190,6 +190,8 @@ fn admit(txn: &mut Txn<'_>, found: &Request, certificate: &NewCertificate) -> Re
         name: found.device_name.clone(),
         paired_at: txn.now,
         paired_by: txn.actor.to_string(),
+        paired_by_token: txn.owning_token(),
+        has_trusted_name: identity::is_name_trusted(txn),
         spki: certificate.spki,
         // Keep the old renewal counter, which must never decrease. The new machine starts from zero, so allow a resync.
         counter: before.as_ref().map_or(0, |before| before.counter),

@@ -13,10 +13,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::access::{self, Role};
 use crate::identity::NewCertificate;
-use crate::ids::Id;
+use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
+use crate::rights::{Rights, TRUSTED_LABELS};
 use crate::{approvals, policy, tables};
 
 /// The maximum number of keys that are in use: see [`EnrolmentKey::is_held`].
@@ -98,7 +98,7 @@ pub struct EnrolmentKey {
     /// The name of the operator who created the key.
     #[prost(string, tag = "12")]
     pub owner: String,
-    /// Whether the key was created with the admin role.
+    /// Whether the key was created with the right to set trusted labels, which only admins have.
     #[prost(bool, tag = "13")]
     pub by_admin: bool,
     /// When the key expires (exclusive).
@@ -142,6 +142,12 @@ impl EnrolmentKey {
         } else {
             KeyStatus::Active
         }
+    }
+
+    /// Whether the access policy or a secret relies on the key's labels.
+    pub(crate) fn has_trusted_labels(&self, r: &dyn Read) -> bool {
+        !self.labels.is_empty()
+            && (policy::head(r).in_force || crate::vault::guarded(r, &self.labels, &self.team).is_some())
     }
 
     /// Whether the key must stay stored, and so counts towards its owner's share.
@@ -281,9 +287,6 @@ pub fn approves(r: &dyn Read, key: &EnrolmentKey) -> bool {
 
 /// Whether an access policy or a secret would trust labels of this key that no admin has chosen.
 fn labels_need_admin(r: &dyn Read, key: &EnrolmentKey) -> bool {
-    let is_admin = || access::operator(r, &key.owner).is_some_and(|owner| owner.role() == Role::Admin);
-    let are_trusted =
-        || policy::head(r).in_force || crate::vault::guarded(r, &key.labels, &key.team).is_some();
-    let is_by_admin = || key.by_admin && is_admin();
-    !key.labels.is_empty() && are_trusted() && !is_by_admin()
+    let is_by_admin = || key.by_admin && Rights::of(r, &key.owner, Fingerprint::ZERO).may(r, TRUSTED_LABELS);
+    key.has_trusted_labels(r) && !is_by_admin()
 }

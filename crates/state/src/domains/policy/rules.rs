@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use prost::Message as _;
 
 use super::{Action, Head, Permit, PolicyDecision, Principal, Resource, Revision, Target, head, revision};
-use crate::access::{self, Role};
+use crate::access;
 use crate::actor::Actor;
 use crate::dispatch::Submit;
 use crate::ids::{Digest, Id};
@@ -186,7 +186,7 @@ pub(crate) fn check_continuation(
 
 /// Lets only admins rename devices while a policy is in force, because renaming could bypass name-based rules.
 pub(crate) fn check_rename(txn: &Txn<'_>) -> Result<(), Reject> {
-    if head(txn).in_force && Principal::of(txn, txn.actor).is_none_or(|asker| asker.role() < Role::Admin) {
+    if head(txn).in_force && !txn.may(crate::rights::TRUSTED_LABELS) {
         return Err(Reject::new(Code::RenameNeedsAdmin, []));
     }
     Ok(())

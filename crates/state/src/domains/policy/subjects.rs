@@ -35,7 +35,9 @@ impl Principal {
         let role = access::operator(r, name)?.role();
         let parent = |token: &access::Token| access::token(r, token.parent?);
         let chain = std::iter::successors(access::token(r, *fingerprint), parent).take(limits::TOKEN_CHAIN);
-        let names = chain.filter(|token| !token.is_browser()).map(|token| token.name);
+        let names = chain
+            .filter(|token| !token.stands_for_operator())
+            .map(|token| token.name);
         Some(Principal {
             operator: name.clone(),
             token: access::owner::acting_name(r, names),

@@ -101,6 +101,13 @@ impl Kind {
         }
     }
 
+    /// The kind of record whose continuation this kind records.
+    pub(super) fn continues(self) -> Option<Kind> {
+        Kind::ALL
+            .into_iter()
+            .find(|kind| kind.continuation() == Some(self))
+    }
+
     /// The stable word, such as `revoked`, for what happens to this kind of record when its operator loses the right.
     #[must_use]
     pub fn outcome(self) -> &'static str {

@@ -63,7 +63,7 @@ pub(super) fn save(txn: &mut Txn<'_>, mut it: Rollout) {
     }
     if !it.state().is_open() {
         // A late result can turn the last unknown target of a finished rollout into a success.
-        it.set_state(outcome(&it));
+        it.set_state(outcome(txn, &it));
     }
     it.revision = txn.index;
     txn.put(&tables::ROLLOUTS, it.id, &it);
@@ -180,11 +180,13 @@ pub(super) fn stop(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str, cancel: bo
     sweep::step(txn, it);
 }
 
-fn outcome(it: &Rollout) -> State {
+fn outcome(txn: &Txn<'_>, it: &Rollout) -> State {
     if it.counts.succeeded > 0 && it.counts.succeeded == it.counts.total() {
         State::Succeeded
     } else if it.is_cancelled {
         State::Cancelled
+    } else if it.has_served_without_failure() && crate::cluster::has(txn, crate::Feature::NamedRights) {
+        State::Succeeded
     } else {
         State::Failed
     }
@@ -194,7 +196,7 @@ fn finish(txn: &mut Txn<'_>, it: &mut Rollout) {
     if it.state() == State::Paused {
         it.reason.clear();
     }
-    it.set_state(outcome(it));
+    it.set_state(outcome(txn, it));
     it.ended_at = txn.now;
     let mut totals = store::totals(txn);
     totals.open.retain(|id| *id != it.id);

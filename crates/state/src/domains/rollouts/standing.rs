@@ -82,6 +82,16 @@ impl Rollout {
         self.standing.as_ref().is_some_and(|it| it.is_complete)
     }
 
+    /// Whether this is a complete revision that has failed nowhere. It counts as succeeded when the next one replaces
+    /// it, because a machine that was away until then gets that one.
+    #[must_use]
+    pub fn has_served_without_failure(&self) -> bool {
+        self.is_complete()
+            && self.counts.succeeded > 0
+            && self.counts.failures() == 0
+            && self.counts.stuck == 0
+    }
+
     /// Whether the current wave takes all remaining targets.
     #[must_use]
     pub fn is_in_last_wave(&self) -> bool {
@@ -129,6 +139,15 @@ pub(crate) fn start_standing(
         }
     });
     started.map(drop)
+}
+
+/// Makes a rollout's later targets start with the rights of `owner`.
+pub(crate) fn set_owner(txn: &mut Txn<'_>, id: Id, owner: Principal) {
+    if let Some(rollout) = store::rollout(txn, id) {
+        // Replicas follow a rollout by its rows.
+        txn.emit("rollout.advanced", id, []);
+        save(txn, Rollout { owner, ..rollout });
+    }
 }
 
 /// Pauses a rollout now, or as soon as it begins.

@@ -3,47 +3,29 @@
 //! Another team's record gets the refusal of a record that does not exist.
 
 use super::records::{self, stamp};
-use super::{Restriction, Teams, reaches};
-use crate::actor::Actor;
+use super::{Teams, reaches};
 use crate::ids::Id;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
+use crate::rights::Rights;
 use crate::tables::{APPROVALS, BUNDLE_OWNERS, BUNDLE_TEAMS, DEPLOYMENTS, ROLLOUTS};
 use crate::{
     Command, access, approvals, blobs, bundles, check, deployments, dispatch, extras, identity, journal,
     nodes, pairing, ports, rollouts,
 };
 
-/// The commands that admit a machine or end its access. A rotation has a deadline, which ends a certificate.
-const OF_DEVICES: [&str; 11] = [
-    "identity.clear_clone",
-    "identity.remove_device",
-    "identity.revoke_device",
-    "identity.rotate_device",
-    "pairing.approve",
-    "pairing.create_key",
-    "pairing.extend_key",
-    "pairing.mint_code",
-    "pairing.reject",
-    "pairing.revoke_code",
-    "pairing.revoke_key",
-];
-
 type Verdict = Option<Result<(), Reject>>;
 
-pub(crate) fn admit(r: &dyn Read, actor: &Actor, command: &Command) -> Result<(), Reject> {
-    let Actor::Operator { name, fingerprint } = actor else {
-        return Ok(());
-    };
-    let Restriction { teams, work_only } = super::restriction_of(r, name, *fingerprint);
-    if work_only && OF_DEVICES.contains(&command.name()) {
-        return Err(Reject::new(Code::WorkOnly, [name]));
-    }
+pub(crate) fn admit(r: &dyn Read, rights: &Rights, command: &Command) -> Result<(), Reject> {
     // Deliberate bug for the fault harness: only reads are limited to teams.
-    let Some(own) = teams.filter(|_| !palyra_fault::planted("teams-gate-open")) else {
+    let Some(own) = rights
+        .teams()
+        .filter(|_| !palyra_fault::planted("teams-gate-open"))
+    else {
         return Ok(());
     };
-    judge(r, &own, command).unwrap_or_else(|| Err(Reject::new(Code::NotForTeams, [name, &own])))
+    let closed = || Err(Reject::new(Code::NotForTeams, [&rights.operator().name, &own]));
+    judge(r, &own, command).unwrap_or_else(closed)
 }
 
 /// Checks that a device is in one of the teams `own`.

@@ -1,16 +1,20 @@
 //! Applies the commands that move a device and that restrict an operator, and stops the work that they cut off.
 
+use palyra_types::rights::areas;
+use palyra_types::rights::permissions::CONFIGURE;
+
 use super::records::DETAIL;
 use super::{Action, Assign, Restrict, Restriction, Team, Teams, check_known, limit_of, of_device, unknown};
 use crate::access::{self, Operator, Role};
+use crate::actor::Actor;
 use crate::ids::Id;
-use crate::policy::Principal;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::rights::{self, Loss};
 use crate::tables::{DEVICE_TEAMS, OPERATORS, TEAM_DEVICES, TEAMS, Text};
 use crate::txn::Txn;
-use crate::{check, identity, limits, pairing};
+use crate::vault::{self, Recipient};
+use crate::{check, identity, limits, nodes, pairing};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -24,7 +28,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
 pub(crate) fn introduce(txn: &mut Txn<'_>, teams: Option<&Teams>) -> Result<(), Reject> {
     let Some(teams) = teams else { return Ok(()) };
     teams.check()?;
-    if Principal::of(txn, txn.actor).is_some_and(|it| it.role() < Role::Admin) {
+    if matches!(txn.actor, Actor::Operator { .. }) && !txn.may(CONFIGURE.on(areas::ACCESS)) {
         return check_known(txn, Some(teams));
     }
     for name in unknown(txn, Some(teams)) {
@@ -66,7 +70,16 @@ fn change(txn: &mut Txn<'_>, command: &Restrict) -> Result<Reply, Reject> {
         work_only: command.work_only.unwrap_or(before.work_only),
     };
     check_restriction(txn, operator.role(), after.clone().if_any().as_ref())?;
-    restrict(txn, &mut operator, after.if_any(), &command.reason)
+    let after = after.if_any();
+    let is_same_restriction = operator.restriction == after;
+    let has_new_terms = match &command.terms {
+        Some(terms) => access::set_terms(txn, &mut operator, terms, &command.reason)?,
+        None => false,
+    };
+    if has_new_terms && is_same_restriction {
+        return Ok(stop_work_beyond(txn, &operator.name));
+    }
+    restrict(txn, &mut operator, after, &command.reason)
 }
 
 /// Replaces an operator's restriction. Revokes the tokens that have no team left, and stops the work beyond it.
@@ -98,9 +111,13 @@ pub(crate) fn restrict(
         Teams::both(teams.clone(), own).is_some_and(|it| it.names().is_empty())
     };
     access::revoke_tokens(txn, name, "its operator has lost its teams", has_no_team);
+    Ok(stop_work_beyond(txn, name))
+}
+
+fn stop_work_beyond(txn: &mut Txn<'_>, name: &str) -> Reply {
     // The team that reads this reason must not learn the operator's other teams.
     let reason = format!("operator {name} has lost the right to it");
-    Ok(rights::end(txn, name, Loss::Restriction, &reason))
+    rights::end(txn, name, Loss::Restriction, &reason)
 }
 
 /// Stores the team of a device; an empty one means none.
@@ -128,6 +145,12 @@ fn assign(txn: &mut Txn<'_>, command: &Assign) -> Result<Reply, Reject> {
     if before == team {
         return Ok(Reply::done());
     }
+    let after = Recipient {
+        labels: device.labels.clone(),
+        team: team.to_owned(),
+    };
+    nodes::check_losses(txn, id, &after)?;
+    vault::check_labelling(txn, &after.labels, team)?;
     put_device(txn, id, team);
     // Each team has a row of its own, which does not name the other.
     if !before.is_empty() {

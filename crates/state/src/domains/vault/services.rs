@@ -1,10 +1,10 @@
 //! Secrets of services. An admin binds one to a bundle and to operator labels, and deployments deliver it.
 //!
 //! Invariants: only an admin gives a machine a label of such a secret, directly, through an enrolment key, or by
-//! pairing another machine as a labelled device; only an admin renames devices; no machine can match two secrets for
-//! one credential.
+//! pairing another machine as a labelled device, and from feature level 7 only an admin takes such a secret away; only
+//! an admin renames devices; no machine can match two secrets for one credential.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::rules::check_name;
@@ -12,6 +12,7 @@ use super::{Action, Command, Secret, secret};
 use crate::ids::Id;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
+use crate::rights::TRUSTED_LABELS;
 use crate::tables::{SECRETS_OF_TOOLS, Text};
 use crate::txn::Txn;
 use crate::{Feature, check, identity, limits, nodes, teams};
@@ -51,7 +52,8 @@ fn label_key(name: &str, value: &str) -> String {
 pub struct Recipient {
     /// Its operator labels.
     pub labels: Labels,
-    team: String,
+    /// Its team; empty for none.
+    pub team: String,
 }
 
 impl Recipient {
@@ -159,6 +161,27 @@ pub fn may_hold(
     secret(r, name).filter(|it| it.serial == serial && it.service().is_some_and(allows))
 }
 
+/// The secrets that reach a machine as it is `before`, and not `after`.
+pub(crate) fn secrets_lost(r: &dyn Read, before: &Recipient, after: &Recipient) -> Vec<Secret> {
+    // A secret is indexed under each of its labels, so only those that the machine loses need a search.
+    let is_lost = |(name, value): &(&String, &String)| {
+        before.team != after.team || after.labels.get(*name) != Some(value)
+    };
+    let keys = before
+        .labels
+        .iter()
+        .filter(is_lost)
+        .map(|(name, value)| label_key(name, value));
+    let candidates = BTreeSet::from_iter(keys.flat_map(|key| names(r, &key, limits::SECRETS)));
+    let mut lost = Vec::from_iter(candidates.iter().filter_map(|name| secret(r, name)));
+    lost.retain(|secret| {
+        secret
+            .service()
+            .is_some_and(|scope| scope.reaches(before) && !scope.reaches(after))
+    });
+    lost
+}
+
 /// The name of a secret with this key in the index that could reach a machine of this team.
 fn first_for(r: &dyn Read, key: &str, team: &str) -> Option<String> {
     let is_for_team =
@@ -185,7 +208,7 @@ fn shown(txn: &Txn<'_>, name: String) -> String {
 /// Refuses an actor who is no admin, if a machine would get a label of a secret.
 pub(crate) fn check_labelling(txn: &Txn<'_>, labels: &Labels, team: &str) -> Result<(), Reject> {
     match guarded(txn, labels, team) {
-        Some((label, secret)) if !txn.is_by_admin() => Err(Reject::new(
+        Some((label, secret)) if !txn.may(TRUSTED_LABELS) => Err(Reject::new(
             Code::LabelGuardsSecret,
             [&label, &shown(txn, secret)],
         )),
@@ -196,7 +219,9 @@ pub(crate) fn check_labelling(txn: &Txn<'_>, labels: &Labels, team: &str) -> Res
 /// Lets only admins rename devices while a service has a secret, because files give labels to machines by their names.
 pub(crate) fn check_renaming(txn: &Txn<'_>) -> Result<(), Reject> {
     match names(txn, ANY_KEY, 1).next() {
-        Some(secret) if !txn.is_by_admin() => Err(Reject::new(Code::NameGuardsSecret, [&shown(txn, secret)])),
+        Some(secret) if !txn.may(TRUSTED_LABELS) => {
+            Err(Reject::new(Code::NameGuardsSecret, [&shown(txn, secret)]))
+        }
         _ => Ok(()),
     }
 }

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 
 use super::{Action, Change, STEPS, Step, describe, live_key, version};
-use crate::access::Role;
 use crate::actor::Actor;
 use crate::command::Envelope;
 use crate::ids::{Digest, Id};
@@ -11,8 +10,10 @@ use crate::ownership::{self, Kind};
 use crate::read::{Read, Visit};
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
+use crate::rights::permissions::CONFIGURE;
+use crate::rights::{self, Object, Right, Rights, areas};
 use crate::txn::Txn;
-use crate::{admit, check, meta, nodes, notify, pairing, policy, schedules};
+use crate::{admit, check, deployments, meta, nodes, notify, pairing, policy, schedules, teams};
 
 /// Checks the name of a configuration set.
 ///
@@ -111,27 +112,59 @@ fn resume_suspended(txn: &mut Txn<'_>, set: &str, name: &str) -> Result<(), Reje
 fn release(txn: &mut Txn<'_>, step: &Step) -> Result<usize, Reject> {
     let (kind, mut count) = (step.kind(), 0);
     for name in &step.release {
-        if let Actor::Operator {
-            name: operator,
-            fingerprint,
-        } = txn.actor
-        {
-            // An unchanged object has no command that would check this.
-            let may_change = match kind {
-                Kind::EnrolmentKey => live_key(txn, name).is_some_and(|key| key.yields_to_actor(txn)),
-                Kind::Labels => policy::check_rename(txn).is_ok(),
-                Kind::Schedule => schedules::owned(txn, name, "").is_ok(),
-                Kind::Deployment => true,
-                _ => false,
-            };
-            if !may_change {
-                admit::has_role(txn, operator, *fingerprint, Role::Admin)?;
-            }
+        // An unchanged object has no command that would check this.
+        if !may_change(txn, kind, name) {
+            rights::require(txn, txn.actor, CONFIGURE.on(area_of(kind)))?;
         }
         count += usize::from(ownership::owned(txn, kind, name).is_some());
         ownership::release(txn, kind, name);
     }
     Ok(count)
+}
+
+/// Whether the actor may change an object without the right to configure its area.
+fn may_change(txn: &Txn<'_>, kind: Kind, name: &str) -> bool {
+    let name = name.to_owned();
+    let reason = String::new();
+    let is_admitted = |command: crate::Command| {
+        admit::may(txn, &Envelope::new(txn.request_id, txn.actor.clone(), command)).is_ok()
+    };
+    match kind {
+        Kind::EnrolmentKey => live_key(txn, &name).is_some_and(|key| {
+            let own_teams = teams::limit_of(txn, txn.actor);
+            // Earlier releases let a work-only operator do this.
+            let has_right = Rights::of_actor(txn, txn.actor)
+                .is_some_and(|rights| rights.check_lists(Right::Devices, Object::Any).is_ok());
+            key.yields_to_actor(txn) && has_right && own_teams.is_none_or(|own| own.has(&key.team))
+        }),
+        Kind::Labels => {
+            let device = name.split('/').next().and_then(Id::parse);
+            let label = nodes::Label {
+                device_id: device.unwrap_or_default(),
+                ..nodes::Label::default()
+            };
+            policy::check_rename(txn).is_ok() && is_admitted(label.into())
+        }
+        Kind::Schedule => {
+            schedules::owned(txn, &name, "").is_ok() && is_admitted(schedules::Remove { name, reason }.into())
+        }
+        Kind::Deployment => is_admitted(deployments::Remove { name, reason }.into()),
+        _ => false,
+    }
+}
+
+fn area_of(kind: Kind) -> &'static str {
+    match kind {
+        Kind::AccessPolicy
+        | Kind::WorkerPolicy
+        | Kind::ApprovalPolicy
+        | Kind::DevicePolicy
+        | Kind::Egress => areas::POLICIES,
+        Kind::Provider | Kind::Project | Kind::Budget => areas::MODELS,
+        Kind::Labels => areas::LABELS,
+        Kind::Receiver => areas::RECEIVERS,
+        Kind::EnrolmentKey | Kind::Schedule | Kind::Deployment => areas::ACCESS,
+    }
 }
 
 fn command_of(txn: &Txn<'_>, change: &Change) -> crate::Command {

@@ -5,12 +5,13 @@
 //! access, unless it is limited to the viewer role. Admins may delete from any scope, but have no other access.
 
 use super::scope;
-use crate::access::{self, Role};
+use crate::access::{self};
 use crate::actor::Actor;
 use crate::ids::Fingerprint;
 use crate::policy::Principal;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
+use crate::rights::Right;
 use crate::tables::{PROJECTS, TOKENS, TOKENS_OF, Text};
 use crate::txn::Txn;
 use crate::{Feature, check, cluster, models};
@@ -97,9 +98,10 @@ fn denial(
     (owner, name): (&Owner, &str),
     access: Access,
 ) -> Option<&'static str> {
-    let is_viewer = who.role() == Role::Viewer;
+    let is_viewer = who.is_read_only();
     let is_limited = || {
-        !who.token.is_empty() || access::operator(r, &who.operator).is_none_or(|it| it.role() > Role::Viewer)
+        !who.token.is_empty()
+            || access::operator(r, &who.operator).is_none_or(|it| it.role() >= Right::Memory.role())
     };
     let has_left = || token_named(r, &who.operator, &who.token).is_some_and(|(_, it)| it.left_project);
     let is_barred = || scope(r, name).is_some_and(|it| it.barred.contains(&who.operator));
@@ -108,7 +110,7 @@ fn denial(
         _ => listed.contains(project),
     };
     match owner {
-        _ if access == Access::Delete && who.role() == Role::Admin => None,
+        _ if access == Access::Delete && who.overrides_owners() => None,
         Owner::Operator(operator) if *operator != who.operator => Some("it belongs to another operator"),
         _ if listed.is_empty() && has_left() => {
             Some("the token has left its projects, and no other lists it")

@@ -160,7 +160,7 @@ pub(crate) fn project_of(r: &dyn Read, who: &Principal, named: &str) -> Result<S
     let name = name_of(who);
     let own = projects_of(r, &name);
     let cause = match (named, own.as_slice()) {
-        ("", []) if who.role() > Role::Viewer => return Ok(String::new()),
+        ("", []) if !who.is_read_only() => return Ok(String::new()),
         ("", [only]) => return Ok(only.clone()),
         ("", []) => "is a viewer, and in no project".to_owned(),
         ("", _) => format!("is in several projects and names none: {}", own.join(", ")),

@@ -30,13 +30,14 @@ pub(crate) const EXTRA: Extra = Extra {
         txn.change_all(&crate::tables::RECEIVERS, |it| {
             fix.fields([&mut it.created_at, &mut it.set_at, &mut it.previous_secret_until]);
             fix.fields([&mut it.health.failing_since, &mut it.health.delivered_at]);
+            fix.fields(it.last_rows.as_mut().map(|last| &mut last.until));
         });
         txn.change_all(&crate::tables::RECEIVER_OUTBOXES, |it| {
             fix.fields([&mut it.at_ms])
         });
     },
     on_rollout_end: |_, _| {},
-    on_operator_removed: |_, _| {},
+    on_operator_removed: super::last_rows::on_operator_removed,
 };
 
 refusals! {

@@ -18,7 +18,8 @@ pub(super) fn enqueue(txn: &mut Txn<'_>, command: &Enqueue) -> Result<bool, Reje
     check::count("the list of messages", command.messages.len(), ENQUEUE_MESSAGES)?;
     check::count("the command's bytes", command.encoded_len(), ENQUEUE_BYTES)?;
     let is_current = |it: &Receiver| {
-        it.revision == command.revision && it.is_active() && (command.messages.is_empty() || it.has_room())
+        let is_open = it.is_sending(txn.now) && command.cursor.index <= it.last_index();
+        it.revision == command.revision && is_open && (command.messages.is_empty() || it.has_room())
     };
     let Some(mut it) = by_serial(txn, command.serial).filter(is_current) else {
         return Ok(false);

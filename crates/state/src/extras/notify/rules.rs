@@ -214,6 +214,7 @@ fn set_paused(txn: &mut Txn<'_>, command: &SetPaused) -> Result<bool, Reject> {
         // Whoever gave the URL stays the owner, so that their removal still stops the messages.
         let keeps_owner = !it.is_suspended && crate::cluster::has(txn, crate::Feature::CallerRights);
         (it.paused, it.is_suspended) = (String::new(), false);
+        it.last_rows = None;
         if !keeps_owner {
             take_over(txn, &mut it)?;
         }
@@ -227,6 +228,14 @@ fn pause(txn: &mut Txn<'_>, it: &mut Receiver, reason: &str) {
     reason.clone_into(&mut it.paused);
     store(txn, it);
     txn.emit("receiver.paused", &it.name, [("reason", reason.to_owned())]);
+}
+
+/// Makes another operator the owner of a receiver.
+pub(crate) fn hand_over(txn: &mut Txn<'_>, name: &str, owner: &str) -> Result<(), Reject> {
+    let mut it = known(txn, name)?;
+    owner.clone_into(&mut it.owner);
+    store(txn, &mut it);
+    Ok(())
 }
 
 /// Pauses a receiver whose owner has lost the right to it. Returns its address.

@@ -176,6 +176,30 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
     Ok(it)
 }
 
+/// Makes another operator the owner. The approver of a schedule of runs saw its owner, and so is asked again.
+pub(crate) fn hand_over(txn: &mut Txn<'_>, name: &str, owner: &str) -> Result<(), Reject> {
+    let mut it = known(txn, name, "")?;
+    owner.clone_into(&mut it.owner);
+    it.token = None;
+    it.revision = txn.index;
+    it.set_at = txn.now;
+    let actor = it.actor();
+    if let Some(task) = &it.spec.task {
+        // Memory and projects have members of their own.
+        txn.nested(&actor, |txn| tasks::check_new_owner(txn, &task.spec))
+            .map_err(|reject| {
+                Reject::new(
+                    Code::TransferRefused,
+                    [&format!("schedule {name}"), &owner, &reject.message()],
+                )
+            })?;
+    }
+    let settled_at = it.settled_at;
+    txn.nested(&actor, |txn| ask_again(txn, &mut it, settled_at))?;
+    put(txn, name, Some(&it));
+    Ok(())
+}
+
 /// Closes the old spec's pending and skipped occurrences, so that a backfill cannot run the new work for them.
 fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
     const CHANGED: &str = "the schedule was changed";
@@ -221,7 +245,10 @@ fn ask_again(txn: &mut Txn<'_>, it: &mut Schedule, wall_ms: u64) -> Result<(), R
 
 fn pause(txn: &mut Txn<'_>, command: &Pause) -> Result<Schedule, Reject> {
     let mut it = known(txn, &command.name, &command.reason)?;
-    let reason = format!("by {}: {}", txn.actor, command.reason);
+    let reason = match txn.owning_token().as_str() {
+        "" => format!("by {}: {}", txn.actor, command.reason),
+        token => format!("by {}/{token}: {}", txn.actor, command.reason),
+    };
     fire::pause(txn, &mut it, reason.trim_end_matches(": "));
     Ok(it)
 }

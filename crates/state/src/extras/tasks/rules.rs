@@ -130,6 +130,13 @@ fn describe(history: &History) -> String {
     )
 }
 
+/// Checks that the actor may use the project and the memory of a scheduled task that another operator has set.
+pub(crate) fn check_new_owner(txn: &Txn<'_>, spec: &Spec) -> Result<(), Reject> {
+    let (who, _) = access::owner::caller(txn)?;
+    models::project_of(txn, &who, &spec.project)?;
+    memory::checked(txn, spec).map(drop)
+}
+
 fn accept(txn: &mut Txn<'_>, command: &Start, occasion: Option<Occasion>) -> Result<Reply, Reject> {
     check_room(txn)?;
     let (who, token) = access::owner::caller(txn)?;

@@ -46,6 +46,7 @@ pub fn restrict(name: &str, list: &str) -> Restrict {
         all_teams: list.is_empty(),
         work_only: None,
         reason: "contract".to_owned(),
+        terms: None,
     }
 }
 

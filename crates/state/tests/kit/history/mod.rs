@@ -442,6 +442,7 @@ fn people_command(world: &mut World, step: &Step) -> (Actor, Command) {
                     role,
                     certificate,
                     restriction: None,
+                    terms: None,
                 }
                 .into(),
             )
@@ -451,6 +452,7 @@ fn people_command(world: &mut World, step: &Step) -> (Actor, Command) {
             access::RemoveOperator {
                 name,
                 reason: String::new(),
+                transfer: None,
             }
             .into(),
         ),

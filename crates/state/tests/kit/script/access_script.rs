@@ -15,11 +15,13 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
             role,
             certificate: args.certificate(),
             restriction: None,
+            terms: None,
         }
         .into(),
         "access.remove_operator" => access::RemoveOperator {
             name: operator,
             reason: args.text("reason"),
+            transfer: None,
         }
         .into(),
         "access.recover_admin" => access::RecoverAdmin {

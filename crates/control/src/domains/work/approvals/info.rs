@@ -39,6 +39,8 @@ pub(crate) fn approval_info(view: &dyn Read, record: Approval, now: u64) -> wire
         rollout: record.rollout.map(|scope| scope.name).unwrap_or_default(),
         requested_by: record.requested_by,
         decided_by: record.decided_by,
+        requested_by_token: record.requested_by_token,
+        decided_by_token: record.decided_by_token,
         reason: record.reason,
         session: record.session,
         tool: record.tool,

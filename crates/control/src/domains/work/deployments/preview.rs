@@ -65,6 +65,7 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
         }
     }
     let mut all = bundles::lines(groups);
+    all.extend(departures(view, name, spec));
     if is_empty {
         idle.clear();
         all.push("no node matches the selector yet".to_owned());
@@ -90,6 +91,40 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
             .then(|| format!("it stays paused: palyra deployment resume {name}")),
     );
     all
+}
+
+/// Names the machines that the stored deployment selects, and this spec does not.
+fn departures(view: &dyn Read, name: &str, spec: &deployments::Spec) -> Vec<String> {
+    let Some(stored) = deployments::deployment(view, name).filter(|stored| stored.selector != spec.selector)
+    else {
+        return Vec::new();
+    };
+    let before = Selection {
+        selector: stored.selector,
+        teams: stored.teams,
+        ..Selection::default()
+    };
+    let after = Matcher::new(&spec.selector, spec.teams.as_ref());
+    let mut groups = BTreeMap::<String, Names>::new();
+    for (_, node) in selected(view, &before).filter(|(id, _)| !after.matches(view, *id)) {
+        let outcome = "will leave the deployment, and keep what is installed";
+        groups.entry(outcome.to_owned()).or_default().add(node);
+    }
+    bundles::lines(groups)
+}
+
+/// Names the secrets and deployments that machines would lose, each given with the labels and team that it would have.
+pub(crate) fn losses(view: &dyn Read, changed: impl Iterator<Item = (Id, vault::Recipient)>) -> Vec<String> {
+    let mut groups = BTreeMap::<String, Names>::new();
+    for (id, after) in changed {
+        for lost in nodes::Losses::of(view, id, &after).describe(view.teams()) {
+            groups
+                .entry(format!("will lose {lost}"))
+                .or_default()
+                .add(name_or_id(view, id));
+        }
+    }
+    bundles::lines(groups)
 }
 
 /// Explains that a deployment would undo a change of its bundle on one of these nodes, with the next command.

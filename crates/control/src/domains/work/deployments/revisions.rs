@@ -19,6 +19,9 @@ pub(super) fn list(view: &dyn Read, info: &wire::DeploymentInfo) -> Vec<wire::Re
             number: revision.number,
             spec: Some(wire_of(view, &info.name, &revision.spec)),
             by: revision.author.to_string(),
+            transferred_to: Some(super::authors::owner_of(view, revision).operator)
+                .filter(|owner| *owner != revision.author.operator)
+                .unwrap_or_default(),
             created_at_ms: revision.created_at,
             completed_at_ms: revision.completed_at,
             reason: revision.reason.clone(),

@@ -19,6 +19,8 @@ use crate::base::error::Error;
 use crate::base::refusals::with_names;
 use crate::components::evaluator::{Evaluator, Usage, local_first};
 use crate::control::{Control, Written};
+use crate::domains::work::deployments::authors;
+use crate::domains::work::rollouts::rights::Ruling;
 use crate::domains::work::rollouts::selection::selected;
 use crate::domains::work::rollouts::{preview, rights};
 
@@ -92,7 +94,7 @@ macro_rules! governed_by_schedule {
 governed_by_schedule!(schedules::Trigger, schedules::Backfill, schedules::Resume);
 
 /// Decides whether the caller could start a schedule's job, run, rollout or task.
-fn judge_schedule(
+pub(crate) fn judge_schedule(
     mut it: schedules::Schedule,
     view: &dyn Read,
     evaluator: &Evaluator,
@@ -136,20 +138,44 @@ macro_rules! governed_by_rollout {
 }
 governed_by_rollout!(rollouts::Resume: false, rollouts::Retry: true);
 
-/// Likewise for whoever changes or continues a deployment, which has up to two rollouts.
-macro_rules! governed_by_deployment {
-    ($($command:ty),*) => {$(
-        impl Governed for $command {
-            fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
-                let open = deployments::deployment(view, &self.name).unwrap_or_default().rollouts(view);
-                let denial = |it| rights::denial_of_continuation(view, evaluator, (it, &principal), true);
-                let denial = open.iter().find_map(denial);
-                self.policy_decision = Some(policy_decision(evaluator, principal, denial));
-            }
-        }
-    )*};
+/// Finds a machine on which a deployment's open rollouts would work for the caller, although the policy denies that.
+fn denial_of_deployment(
+    view: &dyn Read,
+    evaluator: &Evaluator,
+    name: &str,
+    caller: &Principal,
+) -> Option<Ruling> {
+    let open = deployments::deployment(view, name)
+        .unwrap_or_default()
+        .rollouts(view);
+    open.iter()
+        .find_map(|rollout| rights::denial_of_continuation(view, evaluator, (rollout, caller), true))
 }
-governed_by_deployment!(deployments::Set, deployments::Resume, deployments::Retry);
+
+impl Governed for deployments::Set {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        let denial = denial_of_deployment(view, evaluator, &self.name, &principal)
+            .or_else(|| authors::denial(view, evaluator, &self.name, &self.spec, &principal));
+        self.policy_decision = Some(policy_decision(evaluator, principal, denial));
+    }
+}
+
+impl Governed for deployments::Resume {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        let denial = denial_of_deployment(view, evaluator, &self.name, &principal).or_else(|| {
+            let spec = authors::stopped_spec(view, &self.name)?;
+            authors::denial(view, evaluator, &self.name, &spec, &principal)
+        });
+        self.policy_decision = Some(policy_decision(evaluator, principal, denial));
+    }
+}
+
+impl Governed for deployments::Retry {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        let denial = denial_of_deployment(view, evaluator, &self.name, &principal);
+        self.policy_decision = Some(policy_decision(evaluator, principal, denial));
+    }
+}
 
 impl Governed for tasks::Start {
     fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {

@@ -1,6 +1,7 @@
 //! The dry run of an access policy: evaluates it against the jobs, rollouts and runs in the last week of the journal.
 //!
-//! The result states whether the replay covered the whole week.
+//! The result states whether the replay covered the whole week. Deployments are judged whatever their age, because each
+//! repair of a machine needs its author's rights again.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,12 +13,13 @@ use palyra_policy::{Action, Decision};
 use palyra_proto::policy::v1 as wire;
 use palyra_state::access::{self, Role};
 use palyra_state::policy::{Principal, Resource};
-use palyra_state::rollouts::Rollout;
+use palyra_state::rollouts::{self, Rollout};
 use palyra_state::tables::JOURNAL;
-use palyra_state::{Cursor, Id, Read, Row, journal, limits};
+use palyra_state::{Cursor, Id, Read, Row, deployments, journal, limits};
 
 use crate::components::evaluator::{Evaluator, Usage};
 use crate::domains::work::rollouts::rights::{self, Ruling};
+use crate::domains::work::rollouts::selection::selected;
 
 /// The time that a replay looks back, in milliseconds.
 const WINDOW: u64 = 7 * limits::DAY;
@@ -48,6 +50,12 @@ pub(super) fn replay(view: &dyn Read, evaluator: &Evaluator, now: u64) -> wire::
             ControlFlow::Continue(())
         },
     );
+    for rollout in deployments::all(view)
+        .iter()
+        .filter_map(|deployment| deployment.active(view))
+    {
+        tally.add_deployment(view, evaluator, &rollout);
+    }
     let mut denials: Vec<_> = tally.denials.into_values().collect();
     let denied = denials.iter().map(|denial| denial.count).sum();
     denials.sort_by_key(|denial| Reverse(denial.count));
@@ -99,7 +107,7 @@ impl Tally {
             name: name.to_owned(),
         };
         let ruling = decide_on(view, evaluator, &usage, node);
-        self.count(usage, ruling, row);
+        self.count(usage, ruling, row.at_ms);
     }
 
     /// Judges each node that a rollout started on, as the leader would.
@@ -117,11 +125,27 @@ impl Tally {
         };
         for id in journal::listed_devices(&row.detail).filter_map(Id::parse) {
             let ruling = rights::decide(view, evaluator, &it, &usage.principal, id);
-            self.count(usage.clone(), ruling, row);
+            self.count(usage.clone(), ruling, row.at_ms);
         }
     }
 
-    fn count(&mut self, usage: Usage, ruling: Option<Ruling>, row: &Row) {
+    /// Adds the machines on which the policy would leave a deployment stuck, unless the journal has shown that.
+    fn add_deployment(&mut self, view: &dyn Read, evaluator: &Evaluator, rollout: &Rollout) {
+        let usage = Usage {
+            principal: rollout.owner.clone(),
+            action: Action::Invoke,
+            name: rollout.capability.clone(),
+        };
+        for (id, _) in selected(view, &rollouts::selection(view, rollout.id)) {
+            let ruling = rights::decide(view, evaluator, rollout, &rollout.owner, id);
+            let denial = ruling.filter(|(_, decision)| !decision.allowed);
+            if denial.is_some() && !self.denials.contains_key(&(usage.clone(), id)) {
+                self.count(usage.clone(), denial, rollout.created_at);
+            }
+        }
+    }
+
+    fn count(&mut self, usage: Usage, ruling: Option<Ruling>, at_ms: u64) {
         match ruling {
             None => self.skipped += 1,
             Some((_, decision)) if decision.allowed => self.allowed += 1,
@@ -135,7 +159,7 @@ impl Tally {
                     node_name: node.name,
                     reason: decision.reason(),
                     count: 0,
-                    last_at_ms: row.at_ms,
+                    last_at_ms: at_ms,
                 });
                 denial.count += 1;
             }

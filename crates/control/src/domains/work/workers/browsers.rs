@@ -20,8 +20,8 @@ use palyra_proto::approval::v1::CreateGrantRequest;
 use palyra_proto::browser::v1::{self as wire, BrowserInfo};
 use palyra_proto::common::v1::{PageInfo, WriteInfo};
 use palyra_proto::stream::v1::{RunPort, Target, target};
-use palyra_state::access::Role;
 use palyra_state::approvals::{self, RevokeGrant};
+use palyra_state::rights::permissions::RESULTS;
 use palyra_state::runs::{self, CancelRun, Run, RunState, StartRun};
 use palyra_state::{Code, Id, cluster};
 
@@ -308,7 +308,7 @@ impl Control {
         origin: Origin,
         request: wire::GetScreenshotRequest,
     ) -> Result<Answers<wire::GetScreenshotResponse>, Error> {
-        let caller = self.admit_operator(&origin.peer, Role::Operator)?;
+        let caller = self.admit_operator(&origin.peer, RESULTS)?;
         let id = self.running_browser(&request.id).await?;
         let shots = self.handle().local::<Screenshots>();
         let cached = shots.cache.lock().get(&id).cloned().filter(|_| request.cached);

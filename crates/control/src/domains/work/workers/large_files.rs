@@ -7,9 +7,9 @@ use palyra_platform as platform;
 use palyra_proto::blob::v1 as blob;
 use palyra_proto::run::v1::GetArtifactResponse;
 use palyra_proto::stream::v1::{GetBlob, Welcome};
-use palyra_state::access::Role;
 use palyra_state::blobs::Holder;
 use palyra_state::limits::ARTIFACT_CHUNK;
+use palyra_state::rights::permissions::READ;
 use palyra_state::{Code, Digest, Id, Reject, runs};
 use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, DuplexStream};
@@ -32,10 +32,7 @@ impl Control {
         if runs::blob_size(&self.replica().view(), run_id, digest).is_none() {
             return Err(Reject::new(Code::RunFileExpired, [&run_id, &digest]).into());
         }
-        let (caller, holder) = (
-            self.admit_operator(&origin.peer, Role::Viewer)?,
-            Holder::Run(run_id),
-        );
+        let (caller, holder) = (self.admit_operator(&origin.peer, READ)?, Holder::Run(run_id));
         let size = self.may_read(&caller, &holder, digest).await?.size;
         let request = TransferRequest::Get(GetBlob {
             digest: digest.to_string(),

@@ -15,6 +15,7 @@ use super::batch::{Report, span};
 use super::conditions::{Finding, Findings};
 use super::presence::is_selected;
 use crate::domains::identity::ca::expiry::{Expiring, expiring};
+use crate::domains::identity::terms;
 use crate::domains::work::rollouts::selection::trusted_name;
 use crate::extras::notify::format::timestamp;
 use crate::extras::schedules::health::Checker;
@@ -251,6 +252,20 @@ pub(super) fn receivers(all: &[Receiver], me: &Receiver, now: u64) -> Findings {
         .filter(|it| it.serial != me.serial)
         .map(check)
         .collect()
+}
+
+pub(super) fn operators(view: &dyn Read, now: u64) -> Findings {
+    let finding = |expiring: terms::Expiring| {
+        let name = &expiring.operator.name;
+        let expires_at = expiring.operator.expires_at;
+        let when = format!("expires in {}", span(expires_at.saturating_sub(now)));
+        let title = format!("The access of operator {name} {when}{}", expiring.consequence);
+        let report = Report::new(Severity::Warning, title, name, name, &when)
+            .with("expires_at", &timestamp(expires_at))
+            .see("/security".to_owned(), expiring.next);
+        (format!("{name}/{expires_at}"), Finding::Problem(report))
+    };
+    terms::expiring_soon(view, now).into_iter().map(finding).collect()
 }
 
 fn expiry(key: &str, what: &str, left: u64) -> Report {

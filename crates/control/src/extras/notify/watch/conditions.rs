@@ -94,6 +94,11 @@ pub(super) const CERTIFICATES: Condition = Condition {
     events: [(names::CERTIFICATE_EXPIRING, "certificates expire soon"); 2],
     path: "/security",
 };
+/// An extension is a new expiry with a new key, so this condition has no event for its end either.
+pub(super) const OPERATORS: Condition = Condition {
+    events: [(names::OPERATOR_EXPIRING, "operators expire soon"); 2],
+    path: "/security",
+};
 
 impl Condition {
     /// Whether a receiver with these events needs the check. A subscription to a problem includes its end.

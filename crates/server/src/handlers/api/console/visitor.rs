@@ -6,12 +6,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::request::Parts;
-use palyra_console::{Calls, Failure, Params, Settings, Visit};
-use palyra_control::calls::Access;
-use palyra_control::{Caller, Error, Refusal, TokenSecret};
-use palyra_state::Id;
-use palyra_state::access::{Role, TokenKind};
-use palyra_state::teams::{Restriction, Teams};
+use palyra_console::{Calls, Failure, Offer, Params, Settings, Visit};
+use palyra_control::calls::{Access, row};
+use palyra_control::{Error, Refusal, TokenSecret};
+use palyra_state::access::TokenKind;
+use palyra_state::rights::Rights;
+use palyra_state::rights::permissions::READ;
+use palyra_state::teams::Teams;
+use palyra_state::{Code, Id, policy};
 use prost_reflect::DynamicMessage;
 
 use crate::handlers::api::auth::Principal;
@@ -25,8 +27,8 @@ pub(super) struct Visitor {
     /// The session's secret. It is needed to create hand-over tickets, which move the session to another replica.
     pub(super) cookie: String,
     settings: Settings,
-    /// The restriction when the request began. It only hides what the calls would refuse.
-    restriction: Restriction,
+    /// The rights when the request began. They only hide what the calls would refuse.
+    rights: Rights,
     /// The number of calls made for this request.
     pub(super) calls: AtomicU32,
 }
@@ -37,11 +39,9 @@ impl Visitor {
         let principal = api
             .authenticate(parts, TokenSecret::parse(TokenKind::Session, cookie))
             .await?;
-        let caller = api.control.admit_operator_local(&principal.identity).ok();
+        let identity = &principal.identity;
         Ok(Visitor {
-            restriction: caller
-                .map(|it| api.control.restriction_of(&it))
-                .unwrap_or_default(),
+            rights: api.control.rights_of(identity),
             api: Arc::clone(api),
             principal,
             cookie: cookie.to_owned(),
@@ -50,25 +50,29 @@ impl Visitor {
         })
     }
 
-    /// Builds the context for a page. The role only hides or disables buttons; each call is authorised separately.
+    /// Builds the context for a page. The rights only hide or disable buttons; each call is authorised separately.
     pub(super) fn visit(&self) -> Visit<'_> {
         let (control, identity) = (&self.api.control, &self.principal.identity);
-        let (role, standing) = match control.admit_local_call(identity, Access::view(Role::Viewer)) {
-            Ok((own, Caller::Operator { role, .. })) => (role, own.standing()),
-            _ => (Role::Viewer, control.within(Some(Teams::default())).standing()),
+        let standing = match control.admit_local_call(identity, Access::view(READ)) {
+            Ok((own, _)) => own.standing(),
+            Err(_) => control.within(Some(Teams::default())).standing(),
+        };
+        let principal = policy::Principal {
+            role: self.rights.role().into(),
+            ..policy::Principal::default()
         };
         Visit {
             calls: self,
             root: &self.api.console.root,
             operator: identity.id.id().to_owned(),
-            role,
+            role: self.rights.role(),
+            sees_results: self.rights.sees_results(),
+            overrides_owners: principal.overrides_owners(),
             teams: self
-                .restriction
-                .teams
-                .iter()
-                .flat_map(Teams::names)
-                .cloned()
-                .collect(),
+                .rights
+                .teams()
+                .map(|teams| teams.names().to_vec())
+                .unwrap_or_default(),
             settings: self.settings.clone(),
             replica: standing.name,
             replica_names: standing.names,
@@ -133,19 +137,23 @@ impl Calls for Visitor {
         Box::pin(async move { self.ask(call, request).await.map_err(Problem::into_detail) })
     }
 
-    fn role_for(&self, call: &str) -> Role {
-        row(call).map_or(Role::Admin, |(_, access)| access.role)
+    fn offer(&self, call: &str) -> Offer {
+        let Some((_, access)) = row(call) else {
+            return Offer::Hidden;
+        };
+        if access.teams.check(&self.rights).is_err() {
+            return Offer::Hidden;
+        }
+        let Err(reject) = self.api.control.check_access(&self.rights, access) else {
+            return Offer::Enabled;
+        };
+        match reject.kind() {
+            Code::WorkOnly | Code::RightMissing => Offer::Hidden,
+            Code::RoleTooLow => Offer::NeedsRole(access.permission.role()),
+            Code::TokenCannotIssue => {
+                Offer::Disabled("sign in with: palyra console --issue-credentials".to_owned())
+            }
+            _ => Offer::Disabled(reject.message()),
+        }
     }
-
-    fn is_open(&self, call: &str) -> bool {
-        row(call).is_none_or(|(_, access)| access.check("", &self.restriction).is_ok())
-    }
-}
-
-/// Returns the gRPC path of the call `Service/Method`, and who may make it.
-fn row(name: &str) -> Option<(&'static str, Access)> {
-    palyra_control::calls::ACCESS
-        .iter()
-        .copied()
-        .find(|(path, _)| path.rsplit('.').next() == Some(name))
 }

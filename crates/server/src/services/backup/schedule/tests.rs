@@ -5,8 +5,8 @@ use std::sync::Arc;
 use http::Method;
 use palyra_control::{Caller, DiskReport, Error};
 use palyra_proto::backup::v1::{BackupSchedule, SetBackupScheduleRequest};
-use palyra_state::access::Role;
 use palyra_state::limits::DAY;
+use palyra_state::rights::permissions;
 use palyra_state::{Actor, Envelope, Id, vault};
 use palyra_storage::{Options, RocksEngine};
 
@@ -48,7 +48,9 @@ impl Cluster {
         let scratch = dir.path().join("scratch");
         control.write_backups_with(Box::new(Host::new(scratch.clone(), has_kek_command)));
         let cluster = Cluster {
-            admin: control.admit_operator(&fixture.admin, Role::Admin).unwrap(),
+            admin: control
+                .admit_operator(&fixture.admin, permissions::CONFIGURE)
+                .unwrap(),
             runner: Runner::new(scratch, control, replica),
             store: Mock::start(None).await,
             fixture,

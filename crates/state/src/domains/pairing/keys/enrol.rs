@@ -212,6 +212,8 @@ fn admit(
         name: name.clone(),
         paired_at: txn.now,
         paired_by,
+        paired_by_token: txn.owning_token(),
+        has_trusted_name: identity::is_name_trusted(txn),
         spki: certificate.spki,
         labels: key.labels.clone(),
         enrolment_key: Some(key.id),

@@ -1,5 +1,7 @@
 //! Creating, extending and revoking enrolment keys.
 
+use palyra_types::rights::permissions::APPROVE;
+
 use super::{
     CreateKey, EPHEMERAL_AFTER, EnrolmentKey, ExtendKey, KEY_TTL, KEY_TTL_DEFAULT, KEY_USES_MAX, KEYS_HELD,
     KEYS_STORED, RevokeKey, key, keys, sweep,
@@ -13,7 +15,7 @@ use crate::policy::{self, Principal};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
-use crate::rights::{self, Kind};
+use crate::rights::{self, Kind, TRUSTED_LABELS};
 use crate::shares::{self, Pool};
 use crate::teams::{self, Teams};
 use crate::txn::Txn;
@@ -55,7 +57,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, command: &CreateKey) -> Result<Reply, Re
         ephemeral_ms: command.ephemeral_ms,
         created_at: txn.now,
         owner: operator(txn).to_owned(),
-        by_admin: txn.is_by_admin(),
+        by_admin: txn.may(TRUSTED_LABELS),
         expires_at: txn.now + ttl,
         ..EnrolmentKey::default()
     };
@@ -93,7 +95,7 @@ fn operator<'a>(txn: &Txn<'a>) -> &'a str {
 
 /// Only an admin may hand out labels that the access policy or a secret trusts.
 pub(super) fn check_labels_allowed(txn: &Txn<'_>, key: &EnrolmentKey) -> Result<(), Reject> {
-    if !key.labels.is_empty() && policy::head(txn).in_force && !txn.is_by_admin() {
+    if !key.labels.is_empty() && policy::head(txn).in_force && !txn.may(TRUSTED_LABELS) {
         return Err(Reject::new(Code::KeyLabelsNeedAdmin, [&key.name]));
     }
     crate::vault::check_labelling(txn, &key.labels, &key.team)
@@ -154,7 +156,7 @@ impl EnrolmentKey {
         let owner = access::Owner {
             operator: &self.owner,
             token: &rights::token_of(txn, Kind::EnrolmentKey, self.id),
-            since: self.created_at,
+            since: rights::owned_since(txn, Kind::EnrolmentKey, self.id, self.created_at),
         };
         let who = Principal::of(txn, txn.actor).unwrap_or_default();
         owner.yields_to(txn, &who, self.owner == who.operator)
@@ -171,9 +173,8 @@ pub(crate) fn extend(txn: &mut Txn<'_>, command: &ExtendKey) -> Result<Reply, Re
     }
     check_labels_allowed(txn, &before)?;
     // More uses of a key that approves are more approvals.
-    let token = access::token(txn, txn.actor.credential());
-    if let Some(token) = token.filter(|token| token.no_approve && before.approve) {
-        return Err(Reject::new(Code::TokenCannotApprove, [&token.name]));
+    if before.approve {
+        rights::require(txn, txn.actor, APPROVE)?;
     }
     let mut after = EnrolmentKey {
         suspended: false,
@@ -271,7 +272,12 @@ pub(crate) fn suspend_key(txn: &mut Txn<'_>, mut found: EnrolmentKey) -> Option<
     Some(found.name)
 }
 
-/// Updates a key's counters.
+/// Makes another operator the owner of a key.
+pub(crate) fn hand_over_key(txn: &mut Txn<'_>, id: Id, owner: &str) {
+    change(txn, id, |key| owner.clone_into(&mut key.owner));
+}
+
+/// Updates a stored key.
 pub(super) fn change(txn: &mut Txn<'_>, id: Id, change: impl FnOnce(&mut EnrolmentKey)) {
     if let Some(mut found) = key(txn, id) {
         change(&mut found);

@@ -1,0 +1,142 @@
+//! The options of `palyra operator add` and `set` for a list of rights, an expiry and a pipeline, and their display.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use palyra_client::{Client, wall_ms};
+use palyra_proto::access::v1::{OperatorInfo, PipelineIdentity};
+use palyra_types::limits::ISSUER_CA_BYTES;
+use serde::Serialize;
+
+use crate::shared::failure::{Failure, Result};
+use crate::shared::input::read_input;
+use crate::shared::output::time::{Moment, millis, parse_limit, span};
+use crate::shared::rights::{self, Allow, parse_expiry};
+
+/// The limits of an operator beyond the role and the teams.
+#[derive(Debug, Args)]
+pub(super) struct Terms {
+    #[command(flatten)]
+    pub(super) rights: Allow,
+    /// Remove the operator after this time or on this date, such as 30d or 2030-06-30, or never
+    #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
+    pub(super) expires: Option<Moment>,
+    /// Let CI jobs sign in as this operator with the ID tokens of this OIDC issuer. It then has no certificate
+    #[arg(long, value_name = "URL", requires = "claims")]
+    issuer: Option<String>,
+    /// A claim that a job's ID token must have, such as repository_id=4711. Can be repeated
+    #[arg(long = "claim", value_name = "NAME=VALUE", requires = "issuer")]
+    claims: Vec<String>,
+    /// The CA of the issuer's HTTPS certificate. Default: the replicas' system roots
+    #[arg(long, value_name = "FILE", requires = "issuer")]
+    issuer_ca: Option<PathBuf>,
+    /// The lifetime of a job's token, at most 12h. Default: 15m
+    #[arg(long, value_name = "DURATION", value_parser = parse_limit, requires = "issuer")]
+    token_ttl: Option<Duration>,
+}
+
+impl Terms {
+    /// Refuses the options that an older replica would ignore.
+    pub(super) async fn require(&self, client: &Client) -> Result {
+        rights::require(client, self.rights.is_given(), "--allow").await?;
+        rights::require(client, self.expires.is_some(), "--expires").await?;
+        rights::require(client, self.issuer.is_some(), "--issuer").await
+    }
+
+    pub(super) fn pipeline(&self) -> Result<Option<PipelineIdentity>> {
+        let Some(issuer) = self.issuer.clone() else {
+            return Ok(None);
+        };
+        let ca = match &self.issuer_ca {
+            Some(path) => read_input(path, ISSUER_CA_BYTES as u64)?.0,
+            None => String::new(),
+        };
+        Ok(Some(PipelineIdentity {
+            issuer,
+            claims: self.parse_claims()?,
+            ca,
+            token_ttl_ms: self.token_ttl.map_or(0, millis),
+        }))
+    }
+
+    fn parse_claims(&self) -> Result<BTreeMap<String, String>> {
+        let mut claims = BTreeMap::new();
+        for typed in &self.claims {
+            let no_value = || {
+                Failure::usage(
+                    format!("the claim {typed:?} has no value"),
+                    "write --claim NAME=VALUE",
+                )
+            };
+            let (name, value) = typed.split_once('=').ok_or_else(no_value)?;
+            if claims.insert(name.trim().to_owned(), value.to_owned()).is_some() {
+                let cause = format!(
+                    "the claim {} is given twice, but a token has one value for it",
+                    name.trim()
+                );
+                return Err(Failure::usage(cause, "add one operator for each value"));
+            }
+        }
+        Ok(claims)
+    }
+}
+
+/// The labelled lines that describe an operator's terms. They are empty if it has none.
+pub(super) fn facts(info: &OperatorInfo) -> Vec<(&'static str, String)> {
+    let mut facts = vec![rights::fact(&info.allow)];
+    if info.expires_at_ms != 0 {
+        facts.push(("expires", Moment(info.expires_at_ms).to_text(wall_ms())));
+    }
+    if info.service {
+        facts.push(("kind", "service, without a certificate".to_owned()));
+    }
+    if let Some(pipeline) = &info.pipeline {
+        let claims = pipeline
+            .claims
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"));
+        facts.push(("issuer", pipeline.issuer.clone()));
+        facts.push(("claims", Vec::from_iter(claims).join("\n")));
+        facts.push(("token lifetime", span(pipeline.token_ttl_ms)));
+    }
+    facts
+}
+
+/// An operator's terms, in the form that the CLI prints. An operator without terms has none of these fields.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(super) struct TermsView {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) allow: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) expires_at: Option<Moment>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) service: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pipeline: Option<PipelineView>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct PipelineView {
+    issuer: String,
+    claims: BTreeMap<String, String>,
+    ca: String,
+    token_ttl_ms: u64,
+}
+
+impl TermsView {
+    pub(super) fn of(info: &OperatorInfo) -> TermsView {
+        TermsView {
+            allow: info.allow.clone(),
+            expires_at: (info.expires_at_ms != 0).then_some(Moment(info.expires_at_ms)),
+            service: info.service,
+            pipeline: info.pipeline.clone().map(|pipeline| PipelineView {
+                issuer: pipeline.issuer,
+                claims: pipeline.claims,
+                ca: pipeline.ca,
+                token_ttl_ms: pipeline.token_ttl_ms,
+            }),
+        }
+    }
+}
