@@ -1,8 +1,10 @@
 //! Compiles the repository's `proto` directory with protox, so that the build needs no `protoc`, and generates the
-//! package modules and the table of calls.
+//! package modules, the table of calls, and the redaction of responses.
 
 #[path = "build/calls.rs"]
 mod calls;
+#[path = "build/redaction.rs"]
+mod redaction;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -108,6 +110,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("packages.rs"), String::from_iter(packages))?;
     let table = std::fs::read_to_string("calls.txt")?;
     std::fs::write(out.join("calls.rs"), calls::generate(&table, &pool)?)?;
+    std::fs::write(out.join("redaction.rs"), redaction::generate(&pool)?)?;
 
     compiler.include_source_info(false);
     std::fs::write(out.join("schema.bin"), compiler.encode_file_descriptor_set())?;

@@ -104,7 +104,7 @@ macro_rules! route {
                     control.noted(&origin, $path, control.admit_call(&origin.peer, $access))?;
                 let permit = own.enter_call(&caller, stringify!($method))?;
                 let answers = control.noted(&origin, $path, own.$method(origin.clone(), request).await)?;
-                Ok(holding(permit, answers))
+                Ok(holding(permit, viewer::redact_each(&caller, answers)))
             })
         }
         $router.stream($path, handler)

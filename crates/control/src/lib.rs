@@ -38,6 +38,7 @@ pub use base::error::worker::WorkerRefusal;
 pub use base::error::{Class, Error, Refusal};
 pub use base::limits::{Limits, Timings};
 pub use base::pace::{Pace, SessionRefusal};
+pub use base::viewer::{redact, redact_each};
 pub use base::{convert, files, limits};
 pub use components::archive::{ArchiveStore, BlobCopies, KnownBackup, OpenArchive, Versions};
 pub use components::backups::{BackupWriter, PROBE_LIMIT};

@@ -9,6 +9,7 @@ mod codec;
 mod deployment_fallbacks;
 pub mod failed_results;
 mod placement;
+pub mod redaction;
 
 macro_rules! package {
     ($name:ident, $package:literal) => {

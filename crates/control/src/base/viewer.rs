@@ -1,33 +1,26 @@
 //! Removes from a reply what viewers may not see.
 //!
 //! The rule: a viewer sees no address that a client or node connected from, no replica's peer address, and no id of a
-//! credential for an outside system. `calls` applies it to every unary reply, so it holds for gRPC, HTTP and the
-//! console. Journal rows follow the same rule through `palyra_state::journal::audience`.
+//! credential for an outside system. The options of `proto/viewer.proto` mark these fields where they are declared, and
+//! [`ForViewers`] has the rules that the marks refer to. `calls` redacts every unary reply and each message of a server
+//! stream, so the rule holds for gRPC, HTTP and the console. Journal rows follow the same rule through
+//! `palyra_state::journal::audience`.
 //!
 //! A viewer also sees no output of a bundle's services. The handlers for a rollout's results remove that themselves,
 //! because they must do so before they truncate a result.
 
-use std::any::Any;
+use std::collections::BTreeMap;
 
-use palyra_proto::access::v1::ListSessionsResponse;
-use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse, ListApprovalsResponse};
-use palyra_proto::backup::v1::{BackupStatus, GetBackupsResponse};
-use palyra_proto::cluster::v1::StatusResponse;
-use palyra_proto::deployment::v1::{DeploymentSpec, GetDeploymentResponse, ListDeploymentsResponse};
-use palyra_proto::dispatch::v1 as dispatch;
-use palyra_proto::node::v1::{DeviceInfo, GetDeviceResponse, ListDevicesResponse};
-use palyra_proto::pairing::v1::{GetRequestResponse, ListRequestsResponse};
-use palyra_proto::rollout::v1::{
-    GetRolloutResponse, GroupRolloutResultsResponse, ListRolloutTargetsResponse, ListRolloutsResponse,
-    RolloutInfo,
-};
-use palyra_proto::schedule::v1::{GetScheduleResponse, ListSchedulesResponse, ScheduleInfo};
+use futures::{StreamExt as _, TryStreamExt as _};
+use palyra_proto::approval::v1::ApprovalInfo;
+use palyra_proto::dispatch::v1::DispatchInfo;
+use palyra_proto::redaction::{Redact, Rules};
 use palyra_state::access::Role;
 use palyra_state::bundles::service_output;
 use palyra_state::facts;
 use palyra_state::labels::Selector;
 
-use crate::base::caller::Caller;
+use crate::base::caller::{Answers, Caller};
 use crate::base::error::Error;
 
 /// Whether the caller has at most the viewer role. For a token, this checks the token's role, not its owner's.
@@ -49,146 +42,63 @@ pub(crate) fn check_selector(caller: &Caller, selector: &Selector) -> Result<(),
 }
 
 /// Removes the fields that viewers may not see from the reply, if the caller is a viewer.
-pub(crate) fn redact<A: 'static>(caller: &Caller, mut reply: A) -> A {
-    if is_viewer(caller) {
-        hide(&mut reply);
+pub fn redact<A: Redact>(caller: &Caller, mut reply: A) -> A {
+    if A::HAS_MARKS && is_viewer(caller) {
+        reply.redact::<ForViewers>();
     }
     reply
 }
 
-fn hide(reply: &mut dyn Any) {
-    if let Some(it) = reply.downcast_mut::<StatusResponse>() {
-        it.replicas
-            .iter_mut()
-            .for_each(|replica| replica.peer_addr.clear());
-        it.backups.iter_mut().for_each(hide_in_backups);
-    } else if let Some(it) = reply.downcast_mut::<GetBackupsResponse>() {
-        it.status.iter_mut().for_each(hide_in_backups);
-    } else if let Some(it) = reply.downcast_mut::<ListRequestsResponse>() {
-        it.requests.iter_mut().for_each(|request| request.source.clear());
-    } else if let Some(it) = reply.downcast_mut::<GetRequestResponse>() {
-        it.request.iter_mut().for_each(|request| request.source.clear());
-    } else if let Some(it) = reply.downcast_mut::<ListApprovalsResponse>() {
-        it.approvals.iter_mut().for_each(hide_in_approval);
-    } else if let Some(it) = reply.downcast_mut::<GetApprovalResponse>() {
-        it.approval.iter_mut().for_each(hide_in_approval);
-    } else if let Some(it) = reply.downcast_mut::<ListDevicesResponse>() {
-        it.devices.iter_mut().for_each(hide_in_device);
-    } else if let Some(it) = reply.downcast_mut::<GetDeviceResponse>() {
-        it.device.iter_mut().for_each(hide_in_device);
-    } else if let Some(it) = reply.downcast_mut::<ListRolloutsResponse>() {
-        it.rollouts.iter_mut().for_each(hide_in_rollout);
-    } else if let Some(it) = reply.downcast_mut::<GetRolloutResponse>() {
-        it.rollout.iter_mut().for_each(hide_in_rollout);
-    } else if let Some(it) = reply.downcast_mut::<GroupRolloutResultsResponse>() {
-        it.rollout.iter_mut().for_each(hide_in_rollout);
-    } else if let Some(it) = reply.downcast_mut::<ListDeploymentsResponse>() {
-        it.deployments
-            .iter_mut()
-            .for_each(|it| hide_in_deployment(&mut it.spec));
-    } else if let Some(it) = reply.downcast_mut::<GetDeploymentResponse>() {
-        it.nodes.iter_mut().for_each(|node| node.service_output.clear());
-        it.deployment
-            .iter_mut()
-            .for_each(|it| hide_in_deployment(&mut it.spec));
-        it.revisions
-            .iter_mut()
-            .for_each(|it| hide_in_deployment(&mut it.spec));
-    } else if let Some(it) = reply.downcast_mut::<ListSchedulesResponse>() {
-        it.schedules.iter_mut().for_each(hide_in_schedule);
-    } else if let Some(it) = reply.downcast_mut::<GetScheduleResponse>() {
-        it.schedule.iter_mut().for_each(hide_in_schedule);
-    } else if let Some(it) = reply.downcast_mut::<ListSessionsResponse>() {
-        it.sessions.iter_mut().for_each(|session| session.source.clear());
-    } else if let Some(it) = reply.downcast_mut::<dispatch::GetResponse>() {
-        it.dispatch.iter_mut().for_each(hide_in_job);
-    } else if let Some(it) = reply.downcast_mut::<dispatch::WaitResponse>() {
-        it.dispatch.iter_mut().for_each(hide_in_job);
-    } else if let Some(it) = reply.downcast_mut::<dispatch::LogsResponse>() {
-        it.dispatch.iter_mut().for_each(hide_in_job);
-    } else if let Some(it) = reply.downcast_mut::<ListRolloutTargetsResponse>() {
-        it.targets
-            .iter_mut()
-            .for_each(|target| hide_digests(&mut target.files));
+/// Applies [`redact`] to each message of a stream, for the caller as they were when the stream began.
+pub fn redact_each<A: Redact + 'static>(caller: &Caller, answers: Answers<A>) -> Answers<A> {
+    if !A::HAS_MARKS || !is_viewer(caller) {
+        return answers;
     }
-}
-
-fn hide_in_job(job: &mut dispatch::DispatchInfo) {
-    hide_digests(&mut job.files);
-    job.result = service_output::remove(&job.capability, std::mem::take(&mut job.result));
-}
-
-/// Hides the digests of a job's files, with which a viewer could test a guess of their content.
-fn hide_digests(files: &mut Option<palyra_proto::files::v1::JobFiles>) {
-    let all = files
-        .iter_mut()
-        .flat_map(|it| it.inputs.iter_mut().chain(&mut it.outputs));
-    all.for_each(|file| file.digest.clear());
-}
-
-fn hide_in_backups(status: &mut BackupStatus) {
-    if let Some(schedule) = &mut status.schedule {
-        schedule.s3_access_key.clear();
-    }
-}
-
-/// Hides the digests of files. Also hides a selector that uses the addresses of nodes, because the rollout's targets
-/// would reveal them.
-fn hide_in_rollout(rollout: &mut RolloutInfo) {
-    let files = rollout.spec.iter_mut().flat_map(|spec| &mut spec.files);
-    files.for_each(|file| file.digest.clear());
-    rollout
-        .spec
-        .iter_mut()
-        .for_each(|spec| hide_selector(&mut spec.selector));
-}
-
-fn hide_in_deployment(spec: &mut Option<DeploymentSpec>) {
-    let rollouts = spec.iter_mut().flat_map(|it| &mut it.rollout);
-    rollouts.for_each(|it| hide_selector(&mut it.selector));
+    let redacted = answers.map_ok(|mut answer| {
+        answer.redact::<ForViewers>();
+        answer
+    });
+    redacted.boxed()
 }
 
 const HIDDEN: &str = "(hidden from viewers)";
 
-/// Hides a text that has a condition on the addresses of nodes.
-pub(crate) fn hide_selector(text: &mut String) {
-    if text.contains(&format!("{}{}", facts::PREFIX, facts::ADDRESS)) {
-        HIDDEN.clone_into(text);
-    }
-}
+/// The rules for the marks that do more than clear a field.
+struct ForViewers;
 
-fn hide_in_schedule(schedule: &mut ScheduleInfo) {
-    let selector = schedule.rollout.iter_mut().map(|spec| &mut spec.selector);
-    selector
-        .chain([&mut schedule.target])
-        .chain(&mut schedule.notes)
-        .for_each(hide_selector);
-}
-
-fn hide_in_device(device: &mut DeviceInfo) {
-    device.counter_source.clear();
-    if let Some(suspicion) = &mut device.suspicion {
-        suspicion.taken_from.clear();
-        suspicion.refused_from.clear();
-    }
-}
-
-/// Hides the client address in a pairing approval, by cutting "; from ADDRESS, by METHOD" off its summary. In the
-/// approval of a rollout, hides the digests of its files and a selector of addresses.
-fn hide_in_approval(approval: &mut ApprovalInfo) {
-    let Some(prompt) = &mut approval.prompt else {
-        return;
-    };
-    if approval.subject == "pairing"
-        && let Some(at) = prompt.summary.find("; from ")
-    {
-        prompt.summary.truncate(at);
-    } else if approval.subject == "rollout" {
-        let terms = prompt.terms.iter_mut().map(|term| &mut term.value);
-        for text in terms.chain([&mut prompt.summary]) {
-            *text = without_digests(text);
-            hide_selector(text);
+impl Rules for ForViewers {
+    /// Hides a condition on the addresses of nodes, because the nodes that match would reveal their addresses.
+    fn address_selector(text: &mut String) {
+        if text.contains(&format!("{}{}", facts::PREFIX, facts::ADDRESS)) {
+            HIDDEN.clone_into(text);
         }
+    }
+
+    fn address_fact(all: &mut BTreeMap<String, String>) {
+        all.remove(facts::ADDRESS);
+    }
+
+    /// Hides the client address in a pairing approval, by cutting "; from ADDRESS, by METHOD" off its summary. In the
+    /// approval of a rollout, hides the digests of its files and a selector of addresses.
+    fn approval_info(approval: &mut ApprovalInfo) {
+        let Some(prompt) = &mut approval.prompt else {
+            return;
+        };
+        if approval.subject == "pairing"
+            && let Some(at) = prompt.summary.find("; from ")
+        {
+            prompt.summary.truncate(at);
+        } else if approval.subject == "rollout" {
+            let terms = prompt.terms.iter_mut().map(|term| &mut term.value);
+            for text in terms.chain([&mut prompt.summary]) {
+                *text = without_digests(text);
+                Self::address_selector(text);
+            }
+        }
+    }
+
+    fn dispatch_info(job: &mut DispatchInfo) {
+        job.result = service_output::remove(&job.capability, std::mem::take(&mut job.result));
     }
 }
 

@@ -207,14 +207,14 @@ impl Control {
     /// Returns one schedule with its state and its last occurrences.
     pub async fn get_schedule(
         &self,
-        caller: &Caller,
+        _: &Caller,
         request: wire::GetScheduleRequest,
     ) -> Result<wire::GetScheduleResponse, Error> {
         let (view, read) = self.read(request.read).await?;
         let found = vec![known(&view, &request.name)?];
         let info = self.schedule_infos(view, found).await.pop();
         Ok(wire::GetScheduleResponse {
-            schedule: info.map(|it| tasks::shown_to(caller, it)),
+            schedule: info,
             read: Some(read),
         })
     }

@@ -36,6 +36,7 @@ mod operators;
 mod pairing;
 mod policy;
 mod recall;
+mod redaction;
 mod requests;
 mod revocation;
 mod rights;

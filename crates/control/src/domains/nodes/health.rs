@@ -197,14 +197,11 @@ impl Control {
     /// Lists the silences that have not expired.
     pub async fn list_silences(
         &self,
-        caller: &Caller,
+        _: &Caller,
         request: wire::ListSilencesRequest,
     ) -> Result<wire::ListSilencesResponse, Error> {
         let (view, read) = self.read(request.read).await?;
-        let info = |mut it: SilenceRecord| {
-            if viewer::is_viewer(caller) {
-                viewer::hide_selector(&mut it.scope.selector);
-            }
+        let info = |it: SilenceRecord| {
             wire::SilenceInfo {
                 teams: crate::base::teams::names(it.teams.as_ref()),
                 check: it.scope.check,

@@ -2,10 +2,9 @@
 
 use palyra_proto::node::v1 as wire;
 use palyra_state::nodes::{self, Capability, Condition, Node};
-use palyra_state::{Id, Read, dispatch, facts, identity};
+use palyra_state::{Id, Read, dispatch, identity};
 
-use crate::base::caller::Caller;
-use crate::base::{convert, viewer};
+use crate::base::convert;
 use crate::domains::nodes::liveness::LastSeen;
 
 pub(crate) fn node_info(view: &dyn Read, record: Node, last_seen: LastSeen) -> wire::NodeInfo {
@@ -64,13 +63,10 @@ pub(crate) fn node_info(view: &dyn Read, record: Node, last_seen: LastSeen) -> w
     }
 }
 
-/// Adds the facts that the caller may see to a node's description.
-pub(crate) fn add_facts(view: &dyn Read, caller: &Caller, id: Id, info: &mut wire::NodeInfo) {
+/// Adds the facts to a node's description.
+pub(crate) fn add_facts(view: &dyn Read, id: Id, info: &mut wire::NodeInfo) {
     info.facts = nodes::facts(view, id);
     info.facts_changed_at_ms = nodes::reported_facts(view, id).changed_at;
-    if viewer::is_viewer(caller) {
-        info.facts.remove(facts::ADDRESS);
-    }
 }
 
 fn capability_info(capability: Capability) -> wire::Capability {

@@ -143,7 +143,7 @@ impl Control {
             let id = node.device_id;
             let mut info = node_info(&view, node, seen);
             if with_facts {
-                add_facts(&view, caller, id, &mut info);
+                add_facts(&view, id, &mut info);
             }
             info
         }));
@@ -157,7 +157,7 @@ impl Control {
     /// Returns one node, by device id, id prefix or name.
     pub async fn get_node(
         &self,
-        caller: &Caller,
+        _: &Caller,
         request: wire::GetNodeRequest,
     ) -> Result<wire::GetNodeResponse, Error> {
         let (view, info) = self.read(request.read).await?;
@@ -166,7 +166,7 @@ impl Control {
         let seen = self.last_seen(std::slice::from_ref(&node)).await;
         let seen = seen.into_iter().next().unwrap_or(LastSeen::Never);
         let mut node = node_info(&view, node, seen);
-        add_facts(&view, caller, id, &mut node);
+        add_facts(&view, id, &mut node);
         add_schemas(&view, id, &mut node);
         Ok(wire::GetNodeResponse {
             node: Some(node),
@@ -187,8 +187,9 @@ impl Control {
                 control.admit_operator(&origin.peer, Role::Viewer),
             );
             async move {
-                let answer = match control.get_node(&admitted?, request?).await {
-                    Ok(found) => Answer::Found(found),
+                let caller = admitted?;
+                let answer = match control.get_node(&caller, request?).await {
+                    Ok(found) => Answer::Found(viewer::redact(&caller, found)),
                     Err(error) => Answer::Refused(convert::detail(&error, control.replica_id())),
                 };
                 Ok(wire::GetNodesResponse { answer: Some(answer) })

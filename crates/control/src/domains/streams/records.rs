@@ -11,13 +11,13 @@ use palyra_state::{Read, cluster, limits};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::pages::{page_size, page_start};
-use crate::base::{selector, viewer};
+use crate::base::selector;
 use crate::control::Control;
 
 /// How long a call waits for the connections that it has ended. It is shorter than a client's timeout for one attempt.
 const CLOSING_WAIT: Duration = Duration::from_secs(3);
 
-fn info(view: &dyn Read, caller: &Caller, it: Connection, now: u64) -> wire::ConnectionInfo {
+fn info(view: &dyn Read, it: Connection, now: u64) -> wire::ConnectionInfo {
     let state = it.reason_to_close(view, now).map_or("open", |_| "closing");
     let stream = it.opened.stream;
     wire::ConnectionInfo {
@@ -27,11 +27,7 @@ fn info(view: &dyn Read, caller: &Caller, it: Connection, now: u64) -> wire::Con
         port: stream.port,
         run_id: stream.run_id.map(|id| id.to_string()).unwrap_or_default(),
         owner: it.owner.to_string(),
-        source: if viewer::is_viewer(caller) {
-            String::new()
-        } else {
-            it.opened.source
-        },
+        source: it.opened.source,
         replica: cluster::replica(view, it.opened.replica_id)
             .unwrap_or_default()
             .name,
@@ -44,7 +40,7 @@ impl Control {
     /// Lists one page of the open connections.
     pub async fn list_connections(
         &self,
-        caller: &Caller,
+        _: &Caller,
         request: wire::ListConnectionsRequest,
     ) -> Result<wire::ListConnectionsResponse, Error> {
         let (view, read) = self.read(request.read).await?;
@@ -74,7 +70,7 @@ impl Control {
             connections: all
                 .into_iter()
                 .take(limit)
-                .map(|it| info(&view, caller, it, now))
+                .map(|it| info(&view, it, now))
                 .collect(),
             page: Some(page),
             read: Some(read),

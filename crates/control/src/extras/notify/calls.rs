@@ -13,7 +13,6 @@ use super::{deliver, seal, unseal};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::selector::name_of;
-use crate::base::viewer;
 use crate::control::Written;
 use crate::control::handle::Handle;
 use crate::domains::work::rollouts::selection::selected;
@@ -262,7 +261,7 @@ pub(crate) async fn test_receiver(
 
 pub(crate) async fn list_receivers(
     handle: &Handle,
-    caller: &Caller,
+    _: &Caller,
     request: wire::ListReceiversRequest,
 ) -> Result<wire::ListReceiversResponse, Error> {
     let (view, read) = handle.read(request.read).await?;
@@ -270,7 +269,7 @@ pub(crate) async fn list_receivers(
     Ok(wire::ListReceiversResponse {
         receivers: all
             .iter()
-            .map(|it| shown_to(caller, info(&view, it, now)))
+            .map(|it| info(&view, it, now))
             .collect(),
         read: Some(read),
     })
@@ -278,7 +277,7 @@ pub(crate) async fn list_receivers(
 
 pub(crate) async fn get_receiver(
     handle: &Handle,
-    caller: &Caller,
+    _: &Caller,
     request: wire::GetReceiverRequest,
 ) -> Result<wire::GetReceiverResponse, Error> {
     let (view, read) = handle.read(request.read).await?;
@@ -298,14 +297,7 @@ pub(crate) async fn get_receiver(
     let messages = notify::outbox(&view, &it, 0, UNSENT_LISTED);
     Ok(wire::GetReceiverResponse {
         unsent: messages.into_iter().map(unsent).collect(),
-        receiver: Some(shown_to(caller, info(&view, &it, handle.now_ms(&view)))),
+        receiver: Some(info(&view, &it, handle.now_ms(&view))),
         read: Some(read),
     })
-}
-
-fn shown_to(caller: &Caller, mut receiver: wire::ReceiverInfo) -> wire::ReceiverInfo {
-    if let Some(spec) = receiver.spec.as_mut().filter(|_| viewer::is_viewer(caller)) {
-        viewer::hide_selector(&mut spec.selector);
-    }
-    receiver
 }

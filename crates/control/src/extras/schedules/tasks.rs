@@ -8,10 +8,8 @@ use palyra_state::schedules::{Schedule, Target};
 use palyra_state::tasks::{self, Kind, Start, Tool};
 use palyra_state::{Code, Read, approvals};
 
-use crate::base::caller::Caller;
 use crate::base::convert::run as convert;
 use crate::base::selector::device_label;
-use crate::base::viewer::is_viewer;
 
 /// The fields that describe a schedule's task.
 pub(super) fn info(view: &dyn Read, start: &Start) -> wire::ScheduleInfo {
@@ -103,11 +101,6 @@ pub(super) fn without_texts(mut it: wire::ScheduleInfo) -> wire::ScheduleInfo {
         task.instructions.clear();
     }
     it
-}
-
-/// Returns the schedule as this caller may see it. Viewers may not read tapes, so they see no prompt here either.
-pub(super) fn shown_to(caller: &Caller, it: wire::ScheduleInfo) -> wire::ScheduleInfo {
-    if is_viewer(caller) { without_texts(it) } else { it }
 }
 
 /// The cause and the remedy if the next occurrence's task could not use its model or its memory.
