@@ -253,3 +253,25 @@ fn each_platform_gets_its_own_files() {
     assert_eq!(listed, [("lib/data", Mode::Plain), ("run", Mode::Executable)]);
     assert_eq!(manifest.archive_for("macos-aarch64").unwrap_err().code, "N1248");
 }
+
+#[test]
+fn version_option_replaces_the_version_only_in_the_bundle() {
+    let author = Author::new();
+    let dir = author.source("hello", "0.0.0", "", &[("data", b"data")]);
+    let written = fs::read(dir.join("bundle.toml")).unwrap();
+    let pack = format!("palyra bundle pack {} --key key", dir.display());
+
+    let packed = shell(&author, &format!("{pack} --version v1.2.3"));
+    assert_eq!(packed.code, 0, "{}", packed.err);
+    let bundle = Bundle::open(&author.path().join("hello-1.2.3.bundle")).unwrap();
+    assert_eq!(bundle.head().manifest().version.to_string(), "1.2.3");
+    assert_eq!(fs::read(dir.join("bundle.toml")).unwrap(), written);
+
+    let described = shell(&author, &format!("{pack} --version v1.2.3-9-gabc1234"));
+    assert!(described.err.contains("git describe"), "{}", described.err);
+    refused(
+        &shell(&author, &format!("{pack} --version main")),
+        2,
+        "is not a version",
+    );
+}

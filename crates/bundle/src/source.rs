@@ -19,7 +19,7 @@ use crate::records::{END, Hashing, header, write_entry};
 use crate::trial::TrialTable;
 use crate::{
     ANY, Archive, Bundle, Error, FILES_MAX, FORMAT, FileEntry, Head, Link, Manifest, Mode, Result, Scratch,
-    Service, code, links, pem,
+    Service, Version, code, links, pem,
 };
 
 const CONFIG: &str = "bundle.toml";
@@ -93,6 +93,14 @@ impl Source {
     /// # Errors
     /// [`code::SOURCE`] or [`code::IO`].
     pub fn read(dir: &Path, out: Option<&Path>) -> Result<Source> {
+        Source::read_as(dir, out, None)
+    }
+
+    /// Like [`Source::read`]. If `version` is given, the manifest has it instead of the version in `bundle.toml`.
+    ///
+    /// # Errors
+    /// [`code::SOURCE`] or [`code::IO`].
+    pub fn read_as(dir: &Path, out: Option<&Path>, version: Option<Version>) -> Result<Source> {
         let path = dir.join(CONFIG);
         let text = palyra_host::text::read(&path).map_err(|error| Error {
             next: "name a directory with a bundle.toml, such as cluster/example/bundle".to_owned(),
@@ -102,7 +110,7 @@ impl Source {
         let text = text.replace("\r\n", "\n");
         let config: Config = toml::from_str(&text)
             .map_err(|error| Error::toml(code::SOURCE, &text, &error).at(path.display()))?;
-        let mut manifest = config.manifest(&text).map_err(invalid)?;
+        let mut manifest = config.manifest(&text, version).map_err(invalid)?;
         if manifest.name == crate::KEYS {
             crate::Trust::read(&dir.join(crate::KEYS_FILE))?;
         }
@@ -308,14 +316,18 @@ impl Config {
         self.exclude.iter().map(parse).collect()
     }
 
-    /// Returns the manifest without its archives. `text` is the text of `bundle.toml`.
-    fn manifest(&self, text: &str) -> std::result::Result<Manifest, String> {
-        let version = match &self.version {
-            Value::String(text) => text.parse()?,
-            Value::Integer(number) => number.to_string().parse()?,
+    fn version(&self) -> std::result::Result<Version, String> {
+        match &self.version {
+            Value::String(text) => text.parse(),
+            Value::Integer(number) => number.to_string().parse(),
             // As a number, 1.10 would equal 1.1.
-            _ => return Err("write the version in quotes, as in version = \"1.4\"".to_owned()),
-        };
+            _ => Err("write the version in quotes, as in version = \"1.4\"".to_owned()),
+        }
+    }
+
+    /// Returns the manifest without its archives. `text` is the text of `bundle.toml`, whose version is the default.
+    fn manifest(&self, text: &str, version: Option<Version>) -> std::result::Result<Manifest, String> {
+        let version = version.map_or_else(|| self.version(), Ok)?;
         let trial = self
             .trial
             .clone()

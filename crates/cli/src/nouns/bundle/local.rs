@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use palyra_bundle::{Bundle, Error, Head, PublicKey, Scratch, Signature, Source, Trust, code};
+use palyra_bundle::{Bundle, Error, Head, PublicKey, Scratch, Signature, Source, Trust, Version, code};
 use palyra_client::Class;
 use serde_json::json;
 
@@ -46,6 +46,9 @@ pub(crate) struct Pack {
     /// The bundle file to write. Default: NAME-VERSION.bundle
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
+    /// The bundle's version, such as 1.2.3 or the Git tag v1.2.3. Default: the version in bundle.toml
+    #[arg(long)]
+    version: Option<Version>,
 }
 
 /// The options of `palyra bundle sign`.
@@ -123,11 +126,17 @@ async fn with_scratch(file: &Path, work: Work) -> Result<Head> {
     result
 }
 
-async fn pack(global: &Global, Pack { mut dir, key, out }: Pack) -> Result {
+async fn pack(global: &Global, options: Pack) -> Result {
+    let Pack {
+        mut dir,
+        key,
+        out,
+        version,
+    } = options;
     if dir.ends_with("bundle.toml") {
         dir = palyra_host::files::folder_of(&dir).to_owned();
     }
-    let mut source = Source::read(&dir, out.as_deref()).map_err(failure)?;
+    let mut source = Source::read_as(&dir, out.as_deref(), version).map_err(failure)?;
     for line in source.notes() {
         note(&line);
     }
