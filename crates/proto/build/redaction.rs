@@ -122,7 +122,11 @@ pub(crate) fn generate(pool: &DescriptorPool) -> Result<String, String> {
         }
     }
     code += &format!("rules! {{\n{rules}}}\n");
-    let list = String::from_iter(responses.iter().map(|(name, path)| format!("{name:?} $crate::{path};\n")));
+    let list = String::from_iter(
+        responses
+            .iter()
+            .map(|(name, path)| format!("{name:?} $crate::{path};\n")),
+    );
     code += &format!(
         "#[macro_export]\nmacro_rules! with_responses {{ ($callback:ident) => {{ $callback! {{\n{list}}} }}; }}\n"
     );
@@ -167,7 +171,10 @@ fn for_each_value(field: &FieldDescriptor, statement: &str) -> String {
 fn outer_module(message: &MessageDescriptor) -> String {
     match message.parent_message() {
         Some(parent) => rust_module(&parent),
-        None => message.package_name().trim_start_matches("palyra.").replace('.', "::"),
+        None => message
+            .package_name()
+            .trim_start_matches("palyra.")
+            .replace('.', "::"),
     }
 }
 

@@ -201,21 +201,19 @@ impl Control {
         request: wire::ListSilencesRequest,
     ) -> Result<wire::ListSilencesResponse, Error> {
         let (view, read) = self.read(request.read).await?;
-        let info = |it: SilenceRecord| {
-            wire::SilenceInfo {
-                teams: crate::base::teams::names(it.teams.as_ref()),
-                check: it.scope.check,
-                node: it
-                    .scope
-                    .device_id
-                    .map(|id| selector::name_or_id(&view, id))
-                    .unwrap_or_default(),
-                device_id: it.scope.device_id.map(|id| id.to_string()).unwrap_or_default(),
-                selector: it.scope.selector,
-                until_ms: it.until,
-                by: it.by,
-                reason: it.reason,
-            }
+        let info = |it: SilenceRecord| wire::SilenceInfo {
+            teams: crate::base::teams::names(it.teams.as_ref()),
+            check: it.scope.check,
+            node: it
+                .scope
+                .device_id
+                .map(|id| selector::name_or_id(&view, id))
+                .unwrap_or_default(),
+            device_id: it.scope.device_id.map(|id| id.to_string()).unwrap_or_default(),
+            selector: it.scope.selector,
+            until_ms: it.until,
+            by: it.by,
+            reason: it.reason,
         };
         let silences = health::silences(&view, self.now_ms(&view))
             .into_iter()

@@ -267,10 +267,7 @@ pub(crate) async fn list_receivers(
     let (view, read) = handle.read(request.read).await?;
     let (all, now) = (notify::receivers(&view), handle.now_ms(&view));
     Ok(wire::ListReceiversResponse {
-        receivers: all
-            .iter()
-            .map(|it| info(&view, it, now))
-            .collect(),
+        receivers: all.iter().map(|it| info(&view, it, now)).collect(),
         read: Some(read),
     })
 }
