@@ -272,6 +272,7 @@ fn meaning_of_other(action: &str) -> Meaning {
         }
         ("pairing", "rejected") => "reject these requests again, if they are pending: palyra pairing ls",
         ("identity", "clone_suspected") => "revoke these devices, unless the suspicion was cleared",
+        ("secret", "delivered") => return Meaning::Harmless,
         ("secret", _) => "set the present values, and remove or destroy the same secrets: palyra secret ls",
         ("policy", "set" | "removed")
         | ("approval" | "identity", "policy_changed")

@@ -28,6 +28,7 @@ pub use machine::meta::{Meta, clock, meta, state_hash};
 pub use machine::read::{MemRead, Read, Visit, Writes};
 pub use machine::reject::{Class, Code, Reject};
 pub use machine::reply::{Accepted, Reply};
+pub use machine::txn::with_writes;
 pub use machine::*;
 use palyra_types as ids;
 pub use palyra_types::{

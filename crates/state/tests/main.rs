@@ -49,6 +49,7 @@ mod runs;
 mod schedules;
 mod schemas;
 mod scripts;
+mod secret_deliveries;
 mod shares;
 mod tasks;
 mod teams;

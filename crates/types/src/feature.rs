@@ -141,6 +141,8 @@ features! {
     Placement = 7,
     /// An admin can cut replicas off for a limited time.
     Drills = 7,
+    /// The entry that starts a deployment's jobs journals the secrets that they take to machines.
+    SecretDeliveries = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

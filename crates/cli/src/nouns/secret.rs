@@ -41,7 +41,7 @@ pub(crate) enum Verb {
     /// List the secrets
     #[command(visible_alias = "list", after_help = "Example:\n  palyra secret ls")]
     Ls,
-    /// Show a secret's hosts, tools and versions. The value is never shown
+    /// Show a secret's scope and versions, and the machines that hold it. The value is never shown
     #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra secret describe github")]
     Describe {
         /// The secret's name
@@ -70,6 +70,8 @@ pub(crate) enum Verb {
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
+        #[command(flatten)]
+        dry_run: DryRun,
     },
 }
 
@@ -132,6 +134,8 @@ pub(crate) struct OneVersion {
     /// The reason, recorded in the journal
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 /// Runs a subcommand of `palyra secret`.
@@ -146,38 +150,24 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             out.list(&items, answer.read.into())?;
         }
         Verb::Describe { name } => view::describe(out, get(client, &name).await?)?,
-        Verb::Use(which) => {
-            let request = wire::UseSecretVersionRequest {
-                request_id: global.request_id(),
-                name: which.name.clone(),
-                version: which.version,
-                reason: which.reason,
-            };
-            let answer = client.use_secret_version(request).await?;
-            tell(global, &which.name, which.version, "active", answer.write.into())?;
-        }
+        Verb::Use(which) => use_version(global, client, which).await?,
         Verb::Destroy { which, yes } => destroy(global, client, which, yes).await?,
-        Verb::Rm { name, reason, yes } => {
-            if !yes {
-                let current = get(client, &name).await?.secret.and_then(|it| it.current);
-                let loss = match current.and_then(|it| it.service) {
-                    Some(_) => "every machine at once restarts its services without it",
-                    None => "running tools lose the secret",
-                };
-                let effect = format!("all versions of {name} will be deleted, and {loss}");
-                confirm(&effect, &format!("palyra secret rm {name} --yes"))?;
-            }
+        Verb::Rm {
+            name,
+            reason,
+            yes,
+            dry_run,
+        } => {
             let request = wire::RemoveSecretRequest {
                 request_id: global.request_id(),
-                name: name.clone(),
+                name,
                 reason,
             };
-            let answer = client.remove_secret(request).await?;
-            out.one(
-                &json!({ "removed": name }),
-                answer.write.into(),
-                &[("removed", name)],
-            )?;
+            if dry_run.is_on {
+                dry_run::show(global, client, Change::RemoveSecret(request)).await?;
+            } else {
+                remove(global, client, request, yes).await?;
+            }
         }
     }
     session.close().await;
@@ -245,9 +235,15 @@ async fn set(global: &Global, client: &Client, args: Set) -> Result {
     if args.dry_run.is_on {
         return dry_run::show(global, client, Change::Secret(request)).await;
     }
+    // No machine holds a new secret.
+    let shown = match request.version {
+        0 => Vec::new(),
+        _ => dry_run::warn_before(client, Change::Secret(request.clone())).await?,
+    };
     let answer = client.set_secret(request).await?;
     answer.notes.iter().for_each(|text| note(text));
-    tell(global, &args.name, answer.version, "active", answer.write.into())
+    let outcome = Outcome::new(answer.write.into(), answer.warnings, &shown);
+    outcome.tell(global, &args.name, answer.version, "active")
 }
 
 fn read_value(file: &Path) -> Result<String> {
@@ -264,34 +260,96 @@ fn read_value(file: &Path) -> Result<String> {
     Ok(typed)
 }
 
+async fn use_version(global: &Global, client: &Client, which: OneVersion) -> Result {
+    let request = wire::UseSecretVersionRequest {
+        request_id: global.request_id(),
+        name: which.name.clone(),
+        version: which.version,
+        reason: which.reason,
+    };
+    let change = Change::UseSecretVersion(request.clone());
+    if which.dry_run.is_on {
+        return dry_run::show(global, client, change).await;
+    }
+    let shown = dry_run::warn_before(client, change).await?;
+    let answer = client.use_secret_version(request).await?;
+    let outcome = Outcome::new(answer.write.into(), answer.warnings, &shown);
+    outcome.tell(global, &which.name, which.version, "active")
+}
+
 async fn destroy(global: &Global, client: &Client, which: OneVersion, yes: bool) -> Result {
     let (name, version) = (which.name, which.version);
-    if !yes {
-        let current = get(client, &name).await?.secret.and_then(|secret| secret.current);
-        let mut effect = format!("version {version} of {name} will be deleted permanently");
-        if current.is_some_and(|current| current.version == version) {
-            effect += "; it is in use, so running tools lose the secret";
-        }
-        confirm(
-            &effect,
-            &format!("palyra secret destroy {name} --version {version} --yes"),
-        )?;
-    }
     let request = wire::DestroySecretVersionRequest {
         request_id: global.request_id(),
         name: name.clone(),
         version,
         reason: which.reason,
     };
+    let change = Change::DestroySecretVersion(request.clone());
+    if which.dry_run.is_on {
+        return dry_run::show(global, client, change).await;
+    }
+    let shown = dry_run::warn_before(client, change).await?;
+    if !yes {
+        let current = get(client, &name).await?.secret.and_then(|secret| secret.current);
+        let mut effect = format!("version {version} of {name} will be deleted permanently");
+        if let Some(current) = current.filter(|current| current.version == version) {
+            effect += match current.service {
+                Some(_) => "; it is in use, so no further machine gets the secret",
+                None => "; it is in use, so running tools lose the secret",
+            };
+        }
+        confirm(
+            &effect,
+            &format!("palyra secret destroy {name} --version {version} --yes"),
+        )?;
+    }
     let answer = client.destroy_secret_version(request).await?;
-    tell(global, &name, version, "destroyed", answer.write.into())
+    let outcome = Outcome::new(answer.write.into(), answer.warnings, &shown);
+    outcome.tell(global, &name, version, "destroyed")
 }
 
-fn tell(global: &Global, name: &str, version: u64, status: &str, source: Source) -> Result {
-    let facts = [
-        ("secret", name.to_owned()),
-        ("version", format!("{version}, {status}")),
-    ];
-    let item = json!({ "name": name, "version": version, "status": status });
-    global.out().one(&item, source, &facts)
+async fn remove(global: &Global, client: &Client, request: wire::RemoveSecretRequest, yes: bool) -> Result {
+    let name = request.name.clone();
+    let shown = dry_run::warn_before(client, Change::RemoveSecret(request.clone())).await?;
+    if !yes {
+        let current = get(client, &name).await?.secret.and_then(|it| it.current);
+        let loss = match current.and_then(|it| it.service) {
+            Some(_) => "every machine at once restarts its services without it",
+            None => "running tools lose the secret",
+        };
+        let effect = format!("all versions of {name} will be deleted, and {loss}");
+        confirm(&effect, &format!("palyra secret rm {name} --yes"))?;
+    }
+    let answer = client.remove_secret(request).await?;
+    let outcome = Outcome::new(answer.write.into(), answer.warnings, &shown);
+    outcome.print(global, json!({ "removed": name }), &[("removed", name)])
+}
+
+/// The response to a change of a secret.
+struct Outcome {
+    source: Source,
+    warnings: Vec<String>,
+}
+
+impl Outcome {
+    /// Prints the warnings that were not `shown` before the change.
+    fn new(source: Source, warnings: Vec<String>, shown: &[String]) -> Outcome {
+        dry_run::warn(warnings.iter().filter(|warning| !shown.contains(warning)));
+        Outcome { source, warnings }
+    }
+
+    fn tell(self, global: &Global, name: &str, version: u64, status: &str) -> Result {
+        let facts = [
+            ("secret", name.to_owned()),
+            ("version", format!("{version}, {status}")),
+        ];
+        let item = json!({ "name": name, "version": version, "status": status });
+        self.print(global, item, &facts)
+    }
+
+    fn print(self, global: &Global, mut item: serde_json::Value, facts: &[(&str, String)]) -> Result {
+        dry_run::add_warnings(&mut item, &self.warnings);
+        global.out().one(&item, self.source, facts)
+    }
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
-use crate::shared::output::Source;
+use crate::shared::output::{Source, note};
 
 /// The option `--dry-run`.
 #[derive(Debug, Clone, Copy, Default, Args)]
@@ -47,7 +47,40 @@ pub(crate) async fn show(global: &Global, client: &Client, change: Change) -> Re
     ];
     let object =
         |row: &PlannedRow| json!({ "action": row.action, "subject": row.subject, "detail": row.detail });
-    let view = json!({ "dry_run": true, "changes": Vec::from_iter(answer.changes.iter().map(object)) });
+    let mut view = json!({ "dry_run": true, "changes": Vec::from_iter(answer.changes.iter().map(object)) });
+    warn(&answer.warnings);
+    add_warnings(&mut view, &answer.warnings);
     let source = Source::from(answer.read).unchanged_if(answer.changes.is_empty());
     global.out().one(&view, source, &facts)
+}
+
+/// Prints the warnings that a request would get, and returns them.
+///
+/// If the cluster refuses the dry run, there are none: an earlier release does not know it, and otherwise the request
+/// itself is refused with the same error.
+pub(crate) async fn warn_before(client: &Client, change: Change) -> Result<Vec<String>> {
+    let warnings = match client.dry_run(DryRunRequest { change: Some(change) }).await {
+        Ok(answer) => answer.warnings,
+        // The request would only wait as long again.
+        Err(error) if matches!(error.class, Class::Unavailable | Class::Unreachable) => {
+            return Err(error.into());
+        }
+        Err(_) => Vec::new(),
+    };
+    warn(&warnings);
+    Ok(warnings)
+}
+
+/// Prints each warning on standard error.
+pub(crate) fn warn<'a>(warnings: impl IntoIterator<Item = &'a String>) {
+    for warning in warnings {
+        note(&format!("warning: {warning}"));
+    }
+}
+
+/// Adds the field `warnings` to a JSON object, if there are any.
+pub(crate) fn add_warnings(view: &mut serde_json::Value, warnings: &[String]) {
+    if !warnings.is_empty() {
+        view["warnings"] = json!(warnings);
+    }
 }

@@ -1,8 +1,11 @@
-//! The secrets page with the state of the vault, and the page of one secret with its versions.
+//! The secrets page with the state of the vault, and the page of one secret with its versions and holders.
 //!
 //! The console never shows or accepts a secret's value, or the key that encrypts the values.
 
-use palyra_proto::vault::v1::{GetSecretResponse, GetVaultResponse, ListSecretsResponse, SecretVersion};
+use palyra_proto::vault::v1::{
+    GetSecretResponse, GetVaultResponse, ListSecretsResponse, SecretHolder, SecretHolders, SecretVersion,
+    VersionHolders,
+};
 
 use super::parts::tags;
 use crate::actions::table as action;
@@ -146,7 +149,7 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str) -> Result<Page> {
         ]
     };
     let rows = found.versions.iter().map(row).collect();
-    let sections = vec![
+    let mut sections = vec![
         Section::facts("Secret", facts).command(&format!("palyra secret describe {}", quoted(&it.name))),
         Section::table(
             "Versions",
@@ -154,10 +157,54 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str) -> Result<Page> {
             rows,
         ),
     ];
+    sections.extend(found.holders.as_ref().map(holders));
     Ok(Page::new(
         "secrets",
         &it.name,
         vec![action::REMOVE_SECRET.button(visit, &it.name)],
         sections,
     ))
+}
+
+/// The machines that hold a service's secret, by version.
+fn holders(holders: &SecretHolders) -> Section {
+    if holders.total == 0 {
+        return Section::note("Holders", "idle", vec![text("No node reports this secret.")]);
+    }
+    let mut rows = Vec::new();
+    let mut summary = vec![text(count(holders.total.into(), "node"))];
+    for group in &holders.versions {
+        rows.extend(group.nodes.iter().map(|holder| holder_row(group, holder)));
+        let (listed, total) = (group.nodes.len(), group.total);
+        if listed < total as usize {
+            summary.push(quiet(format!(
+                "· {}: {listed} of {total} listed",
+                version_name(group)
+            )));
+        }
+    }
+    Section::table("Holders", &["Node", "Version", "Holds", "Note~"], rows).aside(summary)
+}
+
+fn version_name(group: &VersionHolders) -> String {
+    match group.version {
+        0 => "An earlier version".to_owned(),
+        number => format!("Version {number}"),
+    }
+}
+
+fn holder_row(group: &VersionHolders, holder: &SecretHolder) -> Row {
+    let not_updated = text(format!("not updated: {}", holder.not_updated));
+    row![format!("{}-{}-{}", holder.device_id, group.version, group.set_at_ms);
+        [item("nodes", &holder.device_id, &holder.name)],
+        [text(version_name(group)), state(&group.status)],
+        [text(if holder.uncertain { "maybe" } else { "yes" })],
+        [
+            state("revoked").when(holder.revoked),
+            state("offline").when(holder.offline),
+            quiet("last seen").when(holder.offline),
+            time(holder.last_seen_at_ms),
+            not_updated.when(!holder.not_updated.is_empty())
+        ],
+    ]
 }

@@ -39,7 +39,7 @@ impl Control {
         }
         let planned = Planned::default();
         let outcome = Box::pin(call(self.without_proposals(&planned), caller, change)).await;
-        let rows = match planned.get() {
+        let rows = match planned.rows.get() {
             Some(rows) => rows.clone(),
             None => outcome.map(|()| Vec::new())?,
         };
@@ -50,6 +50,7 @@ impl Control {
         };
         Ok(DryRunResponse {
             changes: rows.into_iter().map(shown).collect(),
+            warnings: planned.warnings.get().cloned().unwrap_or_default(),
             read: Some(self.read_info(self.replica().view().index())),
         })
     }
@@ -72,6 +73,9 @@ async fn call(control: Control, caller: &Caller, change: Change) -> Result<(), E
         Project set_project,
         Provider set_provider,
         Secret set_secret,
+        UseSecretVersion use_secret_version,
+        DestroySecretVersion destroy_secret_version,
+        RemoveSecret remove_secret,
         Limit set_limit,
         ApprovalPolicy set_approval_policy,
         CertificatePolicy set_certificate_policy,

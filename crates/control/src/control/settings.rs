@@ -30,8 +30,15 @@ const SETTINGS: [&str; 16] = [
     "vault.set_secret",
 ];
 
-/// Receives the journal rows of the command that a dry run would have proposed.
-pub(crate) type Planned = Arc<OnceLock<Vec<Row>>>;
+/// Receives the findings of a dry run.
+pub(crate) type Planned = Arc<Findings>;
+
+/// The findings about the command that a dry run would have proposed.
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub(crate) rows: OnceLock<Vec<Row>>,
+    pub(crate) warnings: OnceLock<Vec<String>>,
+}
 
 pub(super) fn is_setting(command: &str) -> bool {
     SETTINGS.contains(&command)
@@ -46,6 +53,13 @@ impl Control {
         }
     }
 
+    /// Passes a handler's warnings to the dry run, if this is one, because the handler then returns no response.
+    pub(crate) fn plan_warnings(&self, warnings: &[String]) {
+        if let Some(planned) = &self.planned {
+            let _ = planned.warnings.set(warnings.to_vec());
+        }
+    }
+
     /// Applies the command to a view instead of proposing it. Returns the error that ends the handler.
     pub(super) async fn plan_instead(&self, envelope: &Envelope, planned: &Planned) -> Error {
         if let Err(error) = self.barrier().await {
@@ -57,7 +71,7 @@ impl Control {
             let named = |state: &dyn palyra_state::Read| reject.clone().naming_credential(state, credential);
             return self.replica().look(named).into();
         }
-        let _ = planned.set(tried.rows);
+        let _ = planned.rows.set(tried.rows);
         Error::Internal("a dry run proposes nothing".to_owned())
     }
 

@@ -68,7 +68,7 @@ impl Control {
                 ("pairing" | "approval" | "grant" | "run", Some(id)) => self.waiters().wake(id),
                 ("lease", _) => self.wake_run(row),
                 ("fleet", _) => self.on_fleet_policy(),
-                ("secret", _) if row.action != "secret.used" => {
+                ("secret", _) if !["secret.used", "secret.delivered"].contains(&row.action.as_str()) => {
                     self.registry()
                         .all()
                         .iter()

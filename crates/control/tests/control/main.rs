@@ -43,6 +43,7 @@ mod rights;
 mod rollouts;
 mod rollouts_support;
 mod schedules;
+mod secret_holders;
 mod service_output;
 mod sessions;
 mod shares;

@@ -9,7 +9,9 @@ use palyra_proto::approval::v1::{ApprovalInfo, Prompt};
 use palyra_proto::dispatch::v1::DispatchInfo;
 use palyra_state::bundles::INSTALL;
 use prost::Message;
-use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value};
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value,
+};
 
 use crate::requests::{VIEWER, request};
 use crate::support::Cluster;
@@ -38,7 +40,9 @@ struct Sample {
 }
 
 fn mark_of(field: &FieldDescriptor) -> String {
-    let option = field.parent_pool().get_extension_by_name("palyra.viewer.v1.hidden");
+    let option = field
+        .parent_pool()
+        .get_extension_by_name("palyra.viewer.v1.hidden");
     let option = option.unwrap();
     let number = field.options().get_extension(&option).as_enum_number().unwrap();
     let value = option.kind().as_enum().unwrap().get_value(number).unwrap();
@@ -82,7 +86,9 @@ fn canary(kind: &Kind) -> Option<Value> {
 
 /// A message that the rule of its type must redact; `None` if the type has no rule.
 fn sample_for_rule(message: &MessageDescriptor) -> Option<Sample> {
-    let option = message.parent_pool().get_extension_by_name("palyra.viewer.v1.has_rule");
+    let option = message
+        .parent_pool()
+        .get_extension_by_name("palyra.viewer.v1.has_rule");
     if !message.options().has_extension(&option.unwrap()) {
         return None;
     }
@@ -168,6 +174,7 @@ async fn every_marked_field_of_every_response_is_hidden_from_viewers_only() {
         "ScheduleService/GetSchedule schedule.target",
         "ScheduleService/GetSchedule schedule.task.instructions",
         "ScheduleService/GetSchedule schedule.task.prompt",
+        "SecretService/GetSecret holders",
     ] {
         assert!(checked.contains(place), "{place} is not in {checked:#?}");
     }

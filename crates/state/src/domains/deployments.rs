@@ -6,11 +6,14 @@
 //! Invariants: only the latest and the last completed revision have a rollout that can start targets; no rollout of a
 //! paused deployment is running; a revision never changes, and neither do the versions of its secrets.
 
+mod deliveries;
 pub(crate) mod hooks;
 mod rules;
 
 use std::collections::BTreeMap;
 
+pub(crate) use deliveries::Deliveries;
+pub use deliveries::{Delivered, DeliveredSecret};
 pub use rules::pins;
 pub(crate) use rules::{apply, on_complete, on_secret_changed};
 

@@ -90,7 +90,7 @@ pub struct Secret {
     /// The newest `limits::SECRET_VERSIONS` versions, oldest first.
     #[prost(message, repeated, tag = "4")]
     pub versions: Vec<Version>,
-    /// When a run last used the secret; 0 if never.
+    /// When a run last used the secret, or a deployment last delivered it; 0 if never.
     #[prost(uint64, tag = "5")]
     pub last_used_at: u64,
 }
@@ -107,6 +107,16 @@ impl Secret {
     pub fn live(&self) -> Option<&Version> {
         self.version(self.current)
             .filter(|version| version.destroyed_at == 0)
+    }
+
+    /// The status of one of the secret's versions: `active`, `superseded` or `destroyed`.
+    #[must_use]
+    pub fn status_of(&self, version: &Version) -> &'static str {
+        match version.destroyed_at {
+            0 if version.number == self.current => "active",
+            0 => "superseded",
+            _ => "destroyed",
+        }
     }
 
     fn tools(&self) -> &[String] {

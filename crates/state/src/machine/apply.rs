@@ -51,7 +51,7 @@ pub fn apply(base: &dyn Read, pos: Position, at_ms: u64, envelope: &Envelope, en
 }
 
 /// Returns the reply and the journal rows that [`apply`] would give at the log time `at_ms`. Its writes are incomplete,
-/// and must be discarded.
+/// and must not be stored.
 ///
 /// It does not store the reply for retries, because that evicts the actor's oldest one. On a view, the search for it
 /// would step over the storage engine's tombstones of all earlier evictions.

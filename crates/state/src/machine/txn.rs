@@ -214,6 +214,14 @@ impl<'a> Txn<'a> {
     }
 }
 
+/// Calls `look` with the state as it would be after `writes`, such as those of a dry run.
+pub fn with_writes<T>(base: &dyn Read, writes: Writes, look: impl FnOnce(&dyn Read) -> T) -> T {
+    let actor = Actor::System;
+    let mut overlay = Txn::new(base, 0, 0, &actor, Id::ZERO);
+    overlay.writes = writes;
+    look(&overlay)
+}
+
 impl Read for Txn<'_> {
     fn get(&self, key: &[u8]) -> Option<Bytes> {
         match self.writes.get(key) {

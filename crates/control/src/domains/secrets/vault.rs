@@ -3,6 +3,7 @@
 //! A value is validated and sealed before anything is proposed. No response to an operator and no error contains a
 //! value. Each version has its own data key.
 
+mod holders;
 mod input;
 #[cfg(test)]
 mod tests;
@@ -16,8 +17,10 @@ use palyra_state::vault::{self, Secret, SetSecret, Version};
 use palyra_state::{Code, Digest, Feature, Id, Read, Reject, Reply, cluster, limits};
 use zeroize::Zeroizing;
 
+use self::holders::Change;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
+use crate::base::viewer::is_viewer;
 use crate::components::keks::HeldKeks;
 use crate::control::Control;
 use crate::domains::work::deployments::preview::reach;
@@ -70,7 +73,8 @@ impl Control {
         if !even_if_same && let Some(response) = self.already_set(request_id, caller, &command, value) {
             return Ok(response);
         }
-        let written = self.propose(request_id, caller.actor(), command).await?;
+        let change = Change::new(&name, command);
+        let (written, warnings) = self.change_secret(request_id, caller, change).await?;
         let Reply::SecretSet(set) = written.reply else {
             return Err(self.unexpected_reply("vault.set_secret"));
         };
@@ -84,6 +88,7 @@ impl Control {
             version: set.version,
             write: Some(written.info),
             notes,
+            warnings,
         })
     }
 
@@ -115,6 +120,7 @@ impl Control {
         (!tried.duplicate && !is_refused).then(|| wire::SetSecretResponse {
             version: secret.current,
             notes: Vec::new(),
+            warnings: Vec::new(),
             write: Some(WriteInfo {
                 index,
                 served_by: self.replica_id(),
@@ -138,19 +144,25 @@ impl Control {
         })
     }
 
-    /// Returns a secret and its versions, without values. Fails with [`Code::NoSuchSecret`].
+    /// Returns a secret, its versions and its holders, without values. Fails with [`Code::NoSuchSecret`].
     pub async fn get_secret(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         request: wire::GetSecretRequest,
     ) -> Result<wire::GetSecretResponse, Error> {
         let (view, read) = self.read(request.read).await?;
         let secret = vault::secret(&view, &request.name)
             .ok_or_else(|| Reject::new(Code::NoSuchSecret, [&request.name]))?;
+        // A viewer would not get the holders, so the replica does not count them.
+        let holders = match is_viewer(caller) {
+            true => None,
+            false => self.holders_of(view, &secret).await,
+        };
         let versions = secret.versions.iter().rev();
         Ok(wire::GetSecretResponse {
             secret: Some(secret_info(&secret)),
             versions: versions.map(|one| version_info(&secret, one)).collect(),
+            holders,
             read: Some(read),
         })
     }
@@ -163,13 +175,15 @@ impl Control {
     ) -> Result<wire::UseSecretVersionResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
         let command = vault::UseVersion {
-            name: request.name,
+            name: request.name.clone(),
             version: request.version,
             reason: request.reason,
         };
-        let written = self.propose(request_id, caller.actor(), command).await?;
+        let change = Change::new(&request.name, command);
+        let (written, warnings) = self.change_secret(request_id, caller, change).await?;
         Ok(wire::UseSecretVersionResponse {
             write: Some(written.info),
+            warnings,
         })
     }
 
@@ -181,13 +195,15 @@ impl Control {
     ) -> Result<wire::DestroySecretVersionResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
         let command = vault::DestroyVersion {
-            name: request.name,
+            name: request.name.clone(),
             version: request.version,
             reason: request.reason,
         };
-        let written = self.propose(request_id, caller.actor(), command).await?;
+        let change = Change::new(&request.name, command).of_version(request.version);
+        let (written, warnings) = self.change_secret(request_id, caller, change).await?;
         Ok(wire::DestroySecretVersionResponse {
             write: Some(written.info),
+            warnings,
         })
     }
 
@@ -199,12 +215,14 @@ impl Control {
     ) -> Result<wire::RemoveSecretResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
         let command = vault::RemoveSecret {
-            name: request.name,
+            name: request.name.clone(),
             reason: request.reason,
         };
-        let written = self.propose(request_id, caller.actor(), command).await?;
+        let change = Change::new(&request.name, command);
+        let (written, warnings) = self.change_secret(request_id, caller, change).await?;
         Ok(wire::RemoveSecretResponse {
             write: Some(written.info),
+            warnings,
         })
     }
 }
@@ -269,15 +287,10 @@ fn secret_info(secret: &Secret) -> wire::SecretInfo {
 }
 
 fn version_info(secret: &Secret, version: &Version) -> wire::SecretVersion {
-    let status = match version.destroyed_at {
-        0 if version.number == secret.current => "active",
-        0 => "superseded",
-        _ => "destroyed",
-    };
     let binding = version.binding.clone();
     wire::SecretVersion {
         version: version.number,
-        status: status.to_owned(),
+        status: secret.status_of(version).to_owned(),
         header: match binding.service {
             None => format!("{}: {}", binding.header, binding.template),
             Some(_) => String::new(),

@@ -5,6 +5,7 @@
 mod delivery;
 mod describe;
 mod health;
+pub(crate) mod holders;
 pub(crate) mod monitor;
 pub(crate) mod need;
 pub(crate) mod plan;

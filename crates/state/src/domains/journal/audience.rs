@@ -356,6 +356,10 @@ const CORE: &[Audience] = &[
         &["device", "lease", "attempt", "fence", "why"],
     ),
     operators("run.submitted", &[]),
+    operators(
+        "secret.delivered",
+        &["version", "deployment", "revision", "devices", "nodes"],
+    ),
     operators("secret.destroyed", &[]),
     operators("secret.removed", &[]),
     operators("secret.set", &[]),

@@ -3,6 +3,7 @@
 use super::progress::save;
 use super::{Assigned, Batch, Candidate, Release, Rollout, Target, TargetState, jobs, limits, reasons};
 use super::{Turn, order, places, rules, store};
+use crate::deployments::Deliveries;
 use crate::dispatch::{self, Effect};
 use crate::ids::Digest;
 use crate::nodes::{self, Node};
@@ -56,6 +57,7 @@ pub(super) fn release(txn: &mut Txn<'_>, command: &Release) -> Result<Reply, Rej
     let review = command.review.clone().unwrap_or_default();
     order::Overlap::check(&review.overlapping)?;
     let (before, mut count, mut batch) = (it.counts, 0, Batch::default());
+    let mut deliveries = Deliveries::of(txn, &it);
     for candidate in &command.candidates {
         // Stop after a target that became unknown, because the threshold may now be exceeded.
         if it.room() == 0 || txn.now >= it.until_at || it.counts.unknown > before.unknown {
@@ -80,7 +82,12 @@ pub(super) fn release(txn: &mut Txn<'_>, command: &Release) -> Result<Reply, Rej
                 order::turn(txn, &it, &review.overlapping, device_id)
             }),
         };
-        let changed = decide(txn, &it, &target, &node, verdict, &mut batch);
+        let mut changed = decide(txn, &it, &target, &node, verdict, &mut batch);
+        if let Some(deliveries) = &mut deliveries
+            && changed.state() == TargetState::Running
+        {
+            deliveries.record(txn, &mut changed);
+        }
         if changed != target {
             store::put_target(txn, &mut it, Some(&target), &changed);
             count += 1;
@@ -88,6 +95,9 @@ pub(super) fn release(txn: &mut Txn<'_>, command: &Release) -> Result<Reply, Rej
         if changed.state() == TargetState::Running {
             order::on_start(txn, &it, &review.overlapping, device_id);
         }
+    }
+    if let Some(deliveries) = deliveries {
+        deliveries.finish(&mut it);
     }
     if count > 0 {
         let assigned = prost::Message::encode_to_vec(&batch);

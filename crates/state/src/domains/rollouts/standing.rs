@@ -31,6 +31,9 @@ pub struct RevisionLink {
     /// How often an operator has asked for a retry, which gives every node all its tries again.
     #[prost(uint32, tag = "4")]
     pub retries: u32,
+    /// Whether a job of the rollout has had a secret. A search for the holders of a secret skips other rollouts.
+    #[prost(bool, tag = "5")]
+    pub has_delivered: bool,
 }
 
 /// Queues targets of a deployment again, or records whether they are stuck. Ignores a target that has started since

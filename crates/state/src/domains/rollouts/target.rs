@@ -158,6 +158,9 @@ pub struct Target {
     /// For a deployment: whether the node lacks the revision, and only a person can help.
     #[prost(bool, tag = "25")]
     pub is_stuck: bool,
+    /// For a deployment with secrets: those of the last job. `None` if that job started below feature level 7.
+    #[prost(message, optional, boxed, tag = "26")]
+    pub delivered: Option<Box<crate::deployments::Delivered>>,
 }
 
 impl Target {
@@ -249,6 +252,7 @@ impl Target {
             is_superseded: self.is_superseded,
             aim: self.aim,
             tries_at_aim: self.tries_at_aim,
+            delivered: self.delivered.take(),
             ..Target::default()
         };
     }

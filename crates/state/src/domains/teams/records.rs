@@ -105,6 +105,8 @@ pub(crate) fn of_row(
         ("dispatch", _) => job(r, id()?),
         ("rollout", _) => stamp(r, &ROLLOUTS, id()?),
         ("deployment", _) => stamp(r, &DEPLOYMENTS, subject),
+        // The row names the deployment, and a deployment of teams delivers only the secrets of those teams.
+        ("secret", "delivered") => stamp(r, &DEPLOYMENTS, detail.get("deployment")?.as_str()),
         ("schedule", _) => stamp(r, &crate::tables::SCHEDULES, subject),
         ("bundle", _) => BUNDLE_TEAMS.get(r, subject.split('@').next()?),
         ("approval", _) | ("stream", "requested") => stamp(r, &APPROVALS, id()?),

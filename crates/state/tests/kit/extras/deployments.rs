@@ -177,6 +177,27 @@ fn lead(world: &mut World, variant: usize) {
     }
 }
 
+/// The fields that record the deliveries of secrets.
+fn delivery_samples(all: &mut Samples) {
+    let link = RevisionLink {
+        has_delivered: true,
+        ..RevisionLink::default()
+    };
+    add(all, "part.revision_link.delivered", &link);
+    let delivered = palyra_state::deployments::Delivered {
+        dispatch_id: id(1),
+        secrets: vec![palyra_state::deployments::DeliveredSecret {
+            serial: 2,
+            version: 3,
+        }],
+    };
+    let target = Target {
+        delivered: Some(delivered.into()),
+        ..Target::default()
+    };
+    add(all, "record.rollout_target.delivered", &target);
+}
+
 /// The records and fields that deployments have added to other domains.
 fn rollout_samples(all: &mut Samples) {
     let standing = RevisionLink {
@@ -184,6 +205,7 @@ fn rollout_samples(all: &mut Samples) {
         revision: 2,
         is_complete: true,
         retries: 4,
+        has_delivered: false,
     };
     let rollout = Rollout {
         standing: Some(standing.into()),
@@ -235,6 +257,7 @@ fn rollout_samples(all: &mut Samples) {
 
 fn samples(all: &mut Samples) {
     rollout_samples(all);
+    delivery_samples(all);
     let mut world = World::born();
     world.raise_level(6);
     let (push, secret) = (uploaded(&mut world, "1"), secret(&world, "brno", "site=brno"));

@@ -1,7 +1,7 @@
 //! Gives a node its settings and secrets with a deployment's job, and tells it which secrets to delete.
 //!
-//! Invariants: a value is unsealed only for the message to one node, whose operator labels match at that moment; it is
-//! in no log entry, job or result.
+//! Invariants: a value is unsealed only for the message to one node, whose operator labels match at that moment, and
+//! only if the entry that started the job has journaled it; it is in no log entry, job or result.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -35,12 +35,21 @@ pub(super) fn withdrawn_secrets(
         return Vec::new();
     }
     let machine = vault::Recipient::of(view, device_id);
-    let withdrawn = report.secrets.iter().filter(|source| {
-        secret_of(source).is_none_or(|secret| {
-            vault::may_hold(view, secret, bundle, &machine).is_none() && !is_in_doubt(view, secret, bundle)
-        })
-    });
+    let withdrawn = report
+        .secrets
+        .iter()
+        .filter(|source| secret_of(source).is_none_or(|secret| is_withdrawn(view, secret, bundle, &machine)));
     withdrawn.cloned().collect()
+}
+
+/// Whether a machine must delete the secret with this name and serial, which it has for a bundle.
+pub(super) fn is_withdrawn(
+    view: &dyn Read,
+    secret: (&str, u64),
+    bundle: &str,
+    machine: &vault::Recipient,
+) -> bool {
+    vault::may_hold(view, secret, bundle, machine).is_none() && !is_in_doubt(view, secret, bundle)
 }
 
 /// The names of the secrets that these machines may know: those that they report, and those that their labels match.
@@ -49,12 +58,7 @@ pub(crate) fn secrets_to_rotate(view: &dyn Read, devices: impl FnOnce() -> Vec<I
     let limit = view.teams();
     let view = view.whole();
     let mut secrets = vault::secrets(view);
-    secrets.retain(|secret| {
-        secret
-            .versions
-            .iter()
-            .any(|version| version.binding.service.is_some())
-    });
+    secrets.retain(super::holders::is_for_services);
     if secrets.is_empty() {
         return Vec::new();
     }
@@ -127,27 +131,52 @@ impl Control {
         let Some(wanted) = of.and_then(|of| self.wanted_by(view, of.rollout_id)) else {
             return Bytes::new();
         };
-        let mut delivery = Delivery::default();
-        match wanted.config(view, job.device_id) {
-            // The node's labels have changed since its job started.
-            Err(cause) => delivery.problem = cause,
-            Ok((config, pins)) => {
-                delivery.config = config;
-                for pin in pins {
-                    // Without a value, the job succeeds only if the machine has it already.
-                    let secret = vault::secret(view, &pin.name).map(|secret| vault::Secret {
-                        current: pin.version,
-                        ..secret
-                    });
-                    let opened = secret.and_then(|secret| self.open_secret(view, &secret).ok());
-                    let source = palyra_bundle::source(&pin.name, pin.serial, pin.set_at);
-                    delivery.values.extend(
-                        opened.map(|secret| (source, String::from_utf8_lossy(&secret.value).into_owned())),
-                    );
-                }
-            }
-        }
+        // The node's labels may have changed since its job started.
+        let delivery = self
+            .delivery(view, &wanted, job)
+            .unwrap_or_else(|problem| Delivery {
+                problem,
+                ..Delivery::default()
+            });
         serde_json::to_vec(&delivery).unwrap_or_default().into()
+    }
+
+    /// Errors: why the job cannot have a configuration.
+    fn delivery(&self, view: &dyn Read, wanted: &Wanted, job: &Dispatch) -> Result<Delivery, String> {
+        let (config, pins) = wanted.config(view, job.device_id)?;
+        let mut delivery = Delivery {
+            config,
+            ..Delivery::default()
+        };
+        if pins.is_empty() {
+            return Ok(delivery);
+        }
+        let target = rollouts::target(view, wanted.revision.rollout_id, job.device_id);
+        let journaled = target
+            .ok_or("the job's rollout has no target for this node")?
+            .delivered;
+        for pin in pins {
+            let secret = vault::secret(view, &pin.name).map(|secret| vault::Secret {
+                current: pin.version,
+                ..secret
+            });
+            // Without a value, the job succeeds only if the machine has it already.
+            let Some(opened) = secret.and_then(|secret| self.open_secret(view, &secret).ok()) else {
+                continue;
+            };
+            // A job that started below feature level 7 has no such record.
+            if journaled.as_ref().is_some_and(|delivered| !delivered.covers(pin)) {
+                return Err(format!(
+                    "the secret for the credential {} has changed with the node's labels since the job started; run \
+                     `palyra deployment retry NAME`",
+                    pin.scope.credential
+                ));
+            }
+            let source = palyra_bundle::source(&pin.name, pin.serial, pin.set_at);
+            let value = String::from_utf8_lossy(&opened.value).into_owned();
+            delivery.values.insert(source, value);
+        }
+        Ok(delivery)
     }
 
     /// Tells a node to delete the secrets that it reports and may no longer have.

@@ -50,7 +50,7 @@ impl Names {
 }
 
 /// A rollout's targets after `after`, in device id order.
-pub(super) fn targets(view: &dyn Read, id: Id, mut after: Option<Id>) -> impl Iterator<Item = Target> {
+pub(crate) fn targets(view: &dyn Read, id: Id, mut after: Option<Id>) -> impl Iterator<Item = Target> {
     let pages = std::iter::from_fn(move || {
         let page = rollouts::targets(view, id, after, limits::TARGET_BATCH);
         after = Some(page.last()?.device_id);
