@@ -3,6 +3,7 @@
 
 mod deployments;
 mod overview;
+mod secrets;
 mod sentences;
 
 use std::collections::BTreeMap;

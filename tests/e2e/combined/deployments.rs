@@ -333,6 +333,46 @@ fn destroyed_secret_is_named_as_the_cause_of_a_stuck_node() {
 }
 
 #[test]
+fn changes_to_a_secret_first_name_the_node_that_may_hold_it() {
+    let mut site = Site::with_app(1, &[]);
+    let service = "[[service]]\nname = 'web'\nprogram = './show'\nsecrets = ['password']\n";
+    let file = site
+        .author
+        .pack("app", "1", service, &[("show", SHOW.as_bytes())]);
+    site.ok(format!("bundle push {file}"));
+    site.ok("node label n1 site=brno");
+    site.ok("secret set db --bundle app --credential password -l site=brno <<<canary");
+    // A suspended agent keeps its session for a while, so its job starts and has no result.
+    site.switch_off("n1");
+    let line = format!(
+        "palyra {} --data-dir n1 --ticket-file n1.ticket",
+        super::agent("n1")
+    );
+    let agent = site.lab.spawn("n1", line);
+    site.await_job_on("n1");
+    site.sh(format!("kill -STOP {agent}")).ok();
+    site.ok("deployment set app --bundle app@1 --all --no-wait");
+    site.repeat("secret describe db", |it| it.has("n1*maybe*active"));
+    site.run("journal --action secret.delivered -o jsonl")
+        .exits(0, "db*n1");
+    site.ok("deployment rm app --yes");
+
+    let kept =
+        "warning: 1 node may keep version 1 of db, because no deployment of app selects the machine: n1";
+    site.run("secret set db --version 1 <<<other").exits(0, kept);
+    site.run("secret destroy db --version 1 --dry-run").exits(0, kept);
+    site.run("secret destroy db --version 1").exits(2, kept);
+    site.run("secret rm db --dry-run")
+        .exits(0, "services of app restart without it: n1");
+    site.run("secret use db --version 1 --dry-run")
+        .exits(0, "secret.switched");
+    let destroyed = site.json("secret destroy db --version 1 --yes");
+    assert_eq!(destroyed["warnings"].as_array().unwrap().len(), 1);
+    let holders = &site.json("secret describe db")["holders"];
+    assert_eq!(holders["versions"][0]["status"], "destroyed");
+}
+
+#[test]
 fn operator_denied_by_the_policy_cannot_change_a_deployment() {
     let site = Site::with_app(1, &["1"]);
     site.add_operator("eve");
