@@ -28,7 +28,7 @@ impl Control {
         };
         let planned = Planned::default();
         let outcome = Box::pin(call(self.without_proposals(&planned), caller, change)).await;
-        let rows = match planned.get() {
+        let rows = match planned.rows.get() {
             Some(rows) => rows.clone(),
             None => outcome.map(|()| Vec::new())?,
         };
@@ -39,6 +39,7 @@ impl Control {
         };
         Ok(DryRunResponse {
             changes: rows.into_iter().map(shown).collect(),
+            warnings: planned.warnings.get().cloned().unwrap_or_default(),
             read: Some(self.read_info(self.replica().view().index())),
         })
     }
@@ -73,6 +74,9 @@ async fn call(control: Control, caller: &Caller, change: Change) -> Result<(), E
         Project set_project SET_PROJECT,
         Provider set_provider SET_PROVIDER,
         Secret set_secret SET_SECRET,
+        UseSecretVersion use_secret_version USE_SECRET_VERSION,
+        DestroySecretVersion destroy_secret_version DESTROY_SECRET_VERSION,
+        RemoveSecret remove_secret REMOVE_SECRET,
         Limit set_limit SET_LIMIT,
         ApprovalPolicy set_approval_policy SET_APPROVAL_POLICY,
         CertificatePolicy set_certificate_policy SET_CERTIFICATE_POLICY,

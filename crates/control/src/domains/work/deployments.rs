@@ -6,6 +6,7 @@ pub(crate) mod authors;
 mod delivery;
 mod describe;
 mod health;
+pub(crate) mod holders;
 pub(crate) mod monitor;
 pub(crate) mod need;
 pub(crate) mod plan;
