@@ -210,7 +210,8 @@ fn added_since(view: &dyn Read, name: &str, since: u64) -> Vec<String> {
     let warning = |operator: &access::Operator| {
         let added = &operator.name;
         format!(
-            "{name} has added the operator {added} since then, who stays; to remove them: palyra operator remove {added}"
+            "{name} has added the operator {added} since then, who stays; to remove them: \
+             palyra operator remove {added}"
         )
     };
     added.iter().map(warning).collect()

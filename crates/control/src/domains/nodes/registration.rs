@@ -174,7 +174,7 @@ impl Control {
     /// Returns one node, by device id, id prefix or name.
     pub async fn get_node(
         &self,
-        _: &Caller,
+        caller: &Caller,
         request: wire::GetNodeRequest,
     ) -> Result<wire::GetNodeResponse, Error> {
         let (view, info) = self.read(request.read).await?;

@@ -125,11 +125,11 @@ fn secret_by_label(
         return Ok(Some(effect));
     }
     let next = format!("check that machine, and then run `palyra node label {id} {label}` as an admin");
-    Err(Error::invalid(
-        "labels",
-        format!("{effect}, but no admin has enrolled it"),
-        next,
-    ))
+    let doubt = match device.enrolment_key {
+        Some(_) => "no admin has enrolled it by name: whoever holds an enrolment key chooses that",
+        None => "no admin has enrolled it",
+    };
+    Err(Error::invalid("labels", format!("{effect}, but {doubt}"), next))
 }
 
 /// Warns of the secrets and deployments that a node loses if it gets the labels `set` and loses those in `remove`.
