@@ -148,8 +148,8 @@ impl Output {
 /// Returns the Rust expression for a row's right. It names the constants of `palyra_types::rights`, so an unknown right
 /// does not compile.
 fn permission(text: &str) -> String {
-    if let Some(rest) = text.strip_suffix("+approve") {
-        return format!("{}.and_approve()", permission(rest));
+    if let Some((first, further)) = text.split_once('+') {
+        return format!("{}.and({})", permission(first), permission(further));
     }
     if let Some((first, rest)) = text.split_once('|') {
         return format!("{}.or({})", permission(first), permission(rest));

@@ -67,7 +67,7 @@ impl Right {
             Right::Devices => "enrol, revoke and remove machines",
             Right::Approve => "decide approvals",
             Right::Configure => "change the cluster's settings",
-            Right::Issue => "add operators, replicas and root CAs",
+            Right::Issue => "add and change operators; add replicas and CAs",
         }
     }
 
@@ -87,7 +87,7 @@ impl Right {
 
 /// The objects of [`Right::Configure`].
 pub mod areas {
-    /// Operators, their limits, other operators' tokens, and teams.
+    /// Removing operators, their rate limits, other operators' tokens, and the machines of teams.
     pub const ACCESS: &str = "access";
     /// Saving backups, and removing their schedule.
     pub const BACKUPS: &str = "backups";
@@ -187,8 +187,8 @@ pub struct Permission<'a> {
     pub any_of: RightSet,
     /// The object of those rights.
     pub object: Object<'a>,
-    /// Whether the action also needs [`Right::Approve`].
-    pub approves: bool,
+    /// A further right that the action needs, whose role is not above that of the first.
+    pub also: Option<Right>,
 }
 
 impl<'a> Permission<'a> {
@@ -198,7 +198,7 @@ impl<'a> Permission<'a> {
         Permission {
             any_of: RightSet::of(right),
             object: Object::Any,
-            approves: false,
+            also: None,
         }
     }
 
@@ -223,10 +223,10 @@ impl<'a> Permission<'a> {
         self
     }
 
-    /// This permission together with [`Right::Approve`].
+    /// This permission together with the right of `further`.
     #[must_use]
-    pub const fn and_approve(mut self) -> Permission<'a> {
-        self.approves = true;
+    pub const fn and(mut self, further: Permission<'a>) -> Permission<'a> {
+        self.also = further.any_of.first();
         self
     }
 
@@ -250,7 +250,7 @@ pub mod permissions {
     pub const OWN: Permission<'static> = Permission {
         any_of: RightSet::EMPTY,
         object: Object::Any,
-        approves: false,
+        also: None,
     };
     pub const READ: Permission<'static> = Permission::of(Right::Read);
     pub const MODELS: Permission<'static> = Permission::of(Right::Models);

@@ -171,7 +171,7 @@ async fn show(client: &Client, out: Out, device: String) -> Result {
         ("labels", crate::shared::labels::pairs(&view.labels, "", ",")),
         (
             "paired",
-            format!("{} by {}", view.paired_at.to_text(now), view.paired_by),
+            format!("{} by {}", view.paired_at.to_text(now), view.approver()),
         ),
         ("revoked", revoked),
         ("reason", view.reason.clone()),
@@ -207,6 +207,8 @@ view! {
         status: String,
         paired_at: Moment = Moment(info.paired_at_ms),
         paired_by: String,
+        #[serde(skip_serializing_if = "String::is_empty")]
+        paired_by_token: String,
         revoked_at: Moment = Moment(info.revoked_at_ms),
         revoked_by: String,
         reason: String,
@@ -260,6 +262,12 @@ impl DeviceView {
     }
 }
 
+impl DeviceView {
+    fn approver(&self) -> String {
+        crate::shared::rights::credential(&self.paired_by, &self.paired_by_token)
+    }
+}
+
 impl Record for DeviceView {
     const COLUMNS: &'static [Field<Self>] = &[
         text("NAME").cell(|row, _| row.name.clone()),
@@ -268,7 +276,7 @@ impl Record for DeviceView {
         text("CERTIFICATE").cell(|row, _| row.problem()),
         column("ID").cell(|row, _| row.id.clone()),
         text("TEAM").if_filled().cell(|row, _| row.team.clone()),
-        wide("PAIRED BY").cell(|row, _| row.paired_by.clone()),
+        wide("PAIRED BY").cell(|row, _| row.approver()),
         wide("REVOKED").cell(|row, now| row.revoked_at.to_text(now)),
         wide("REVOKED BY").cell(|row, _| row.revoked_by.clone()),
         wide("REASON").cell(|row, _| row.reason.clone()),

@@ -3,11 +3,12 @@
 use clap::Args;
 use palyra_client::{Client, wall_ms};
 use palyra_types::Feature;
-use palyra_types::rights::AllowList;
+use palyra_types::rights::{AllowList, Object, Right};
 
 use crate::shared::failure::Result;
 use crate::shared::features;
 use crate::shared::output::clock::parse_moment;
+use crate::shared::output::note;
 use crate::shared::output::time::{Moment, millis, parse_limit};
 
 /// The option that limits an operator or token to some rights.
@@ -21,6 +22,17 @@ pub(crate) struct Allow {
 impl Allow {
     pub(crate) fn is_given(&self) -> bool {
         !self.allow.is_empty()
+    }
+
+    /// Warns if the list can start work but not follow it. A command would then fail after its work has started.
+    pub(crate) fn warn_without_read(&self) {
+        let Ok(Some(list)) = AllowList::parse(&self.allow) else {
+            return;
+        };
+        let has = |right| list.allows(right, Object::Any);
+        if !has(Right::Read) && [Right::Jobs, Right::Deploy, Right::Push].into_iter().any(has) {
+            note("warning: without the right read, palyra cannot wait for work or show its result");
+        }
     }
 }
 

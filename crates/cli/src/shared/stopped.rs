@@ -97,7 +97,12 @@ pub(crate) fn json(one: &StoppedRecord) -> serde_json::Value {
 }
 
 pub(crate) fn line(record: &StoppedRecord) -> String {
-    let mut text = format!("{} {}", record.kind.replace('_', " "), record.id);
+    // Of all rollouts, only those of deployments have a last change.
+    let noun = match record.kind.as_str() {
+        "rollout" if record.changed_at_ms != 0 => "deployment's rollout".to_owned(),
+        kind => kind.replace('_', " "),
+    };
+    let mut text = format!("{noun} {}", record.id);
     if !record.detail.is_empty() {
         text += &format!(" ({})", record.detail);
     }

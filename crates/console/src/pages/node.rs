@@ -248,7 +248,10 @@ fn facts(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section {
         ("Slots", vec![text(slots).when(node.max_concurrency > 0)]),
         ("Agent", vec![text(&node.agent_version), quiet(&node.platform)]),
         ("Paired", vec![time(device.paired_at_ms)]),
-        ("Approved by", vec![actor(&device.paired_by)]),
+        (
+            "Approved by",
+            vec![actor(&device.paired_by), quiet(&device.paired_by_token)],
+        ),
         ("Id", vec![mono(&device.id)]),
     ];
     Section::facts("Machine", facts)

@@ -67,12 +67,22 @@ impl Access {
         }
     }
 
-    /// Decides whether a credential may make the call. A role that is too low is reported first, and then a team.
+    /// Decides whether a credential may make the call.
     pub fn check(self, state: &dyn Read, rights: &Rights) -> Result<(), Reject> {
-        let decided = rights::decide(state, rights, self.permission);
+        Access::decide(state, rights, self.permission, self.teams)
+    }
+
+    /// Like [`Access::check`], for any permission. A role that is too low is reported first, and then a team.
+    pub(crate) fn decide(
+        state: &dyn Read,
+        rights: &Rights,
+        permission: Permission<'_>,
+        teams: ForTeams,
+    ) -> Result<(), Reject> {
+        let decided = rights::decide(state, rights, permission);
         match &decided {
             Err(reject) if reject.kind() == Code::RoleTooLow => {}
-            _ => self.teams.check(rights)?,
+            _ => teams.check(rights)?,
         }
         decided
     }

@@ -11,7 +11,7 @@ use crate::base::error::Error;
 use crate::base::{selector, teams};
 use crate::components::evaluator::Evaluator;
 use crate::control::Control;
-use crate::domains::identity::can_i::{Inquiry, find_credential};
+use crate::domains::identity::can_i::{Answer, Inquiry, find_credential};
 
 impl Control {
     /// Says whether a credential has a right or may make a call. Without either, it answers for every right.
@@ -114,12 +114,19 @@ fn of_right(inquiry: &Inquiry<'_>, right: Right, object: Option<&str>) -> wire::
     let is_open =
         |access: &Access| access.permission.any_of == RightSet::of(right) && access.teams != ForTeams::Closed;
     let is_for_teams = right == Right::Results || ACCESS.iter().any(|(_, access)| is_open(access));
-    let answer = inquiry.about_right(right, object, is_for_teams);
+    let mut answer = inquiry.about_right(right, object, is_for_teams);
     let has_all = inquiry.rights.may(inquiry.view, Permission::of(right).on_all());
     let mut limited_to = Vec::from_iter(inquiry.rights.named_objects(right).filter(|_| !has_all));
     limited_to.retain(|name| inquiry.rights.may(inquiry.view, Permission::of(right).on(name)));
     limited_to.sort_unstable();
     limited_to.dedup();
+    // A later step may refuse each of the listed objects.
+    let about = |name: &str| inquiry.about_right(right, Some(name), is_for_teams);
+    let first = limited_to.first().copied();
+    limited_to.retain(|name| !matches!(about(name), Answer::Refused(_)));
+    if let Some(name) = first.filter(|_| object.is_none() && limited_to.is_empty()) {
+        answer = about(name);
+    }
     wire::RightDecision {
         right: right.as_str().to_owned(),
         object: object.unwrap_or_default().to_owned(),
@@ -133,8 +140,9 @@ fn of_call(inquiry: &Inquiry<'_>, call: &str) -> Result<wire::RightDecision, Err
     let unknown = || Error::bad_value("call", call, "a call", "write it as in FleetService/ListNodes");
     let (_, access) = super::row(call).ok_or_else(unknown)?;
     let rights = Vec::from_iter(access.permission.any_of.iter().map(Right::as_str));
+    let further = access.permission.also.map(|right| format!("+{}", right.as_str()));
     Ok(wire::RightDecision {
-        right: rights.join("|"),
+        right: rights.join("|") + &further.unwrap_or_default(),
         object: match access.permission.object {
             Object::Named(name) => name.to_owned(),
             Object::Any | Object::All => String::new(),

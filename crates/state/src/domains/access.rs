@@ -20,6 +20,7 @@ pub use company::{CompanyIdentity, CompanySignIn, RestoreOperator, company_opera
 pub use delegates::is_delegated;
 pub use owner::Owner;
 pub use pipeline::{PipelineIdentity, PipelineSignIn};
+pub(crate) use rules::change_role;
 pub use rules::last_admin_certificate;
 pub(crate) use rules::{active, admit, apply, is_last_admin};
 pub use terms::{ExpireOperator, Terms, expiring};

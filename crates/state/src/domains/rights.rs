@@ -22,6 +22,7 @@ use std::fmt::Display;
 pub use decide::{Rights, TRUSTED_LABELS, check_connect_option, decide, may, require, role_for};
 pub use kinds::Kind;
 pub(crate) use kinds::open;
+pub use objects::require_objects;
 pub(crate) use objects::{Objects, check_command};
 pub use palyra_types::rights::{AllowList, Object, Permission, Right, RightSet, areas, permissions};
 pub(crate) use transfer::{Candidate, Outcome, owned_since, run as transfer};

@@ -227,12 +227,12 @@ commands! {
             crate::pairing::Method::is_valid(command.method);
         4 FailAttempt(_) "pairing.fail_attempt" 3 Always, Need::Enrol, NO_ENUMS;
         5 Prove(_) "pairing.prove" 3 Always, Need::Enrol, NO_ENUMS;
-        6 Approve(_) "pairing.approve" 3 Always, Need::Right(DEVICES.and_approve()), NO_ENUMS;
-        7 Reject(_) "pairing.reject" 3 Always, Need::Right(DEVICES.and_approve()), NO_ENUMS;
+        6 Approve(_) "pairing.approve" 3 Always, Need::Right(DEVICES.and(APPROVE)), NO_ENUMS;
+        7 Reject(_) "pairing.reject" 3 Always, Need::Right(DEVICES.and(APPROVE)), NO_ENUMS;
         8 MarkCompleted(_) "pairing.mark_completed" 3 Always, Need::Replica, NO_ENUMS;
         9 Expire(_) "pairing.expire" 3 Never, Need::Replica, NO_ENUMS;
         20 CreateKey(command) "pairing.create_key" 5 Always,
-            Need::Right(if command.approve { DEVICES.and_approve() } else { DEVICES }), NO_ENUMS;
+            Need::Right(if command.approve { DEVICES.and(APPROVE) } else { DEVICES }), NO_ENUMS;
         21 ExtendKey(_) "pairing.extend_key" 5 Always, Need::Right(DEVICES), NO_ENUMS;
         22 RevokeKey(_) "pairing.revoke_key" 5 Always, Need::Right(DEVICES), NO_ENUMS;
         // Not deduplicated: the device id identifies a retry, even one that another replica proposes.
@@ -287,7 +287,7 @@ commands! {
         3 Decide(command) "approvals.decide" 3 Always, Need::Right(APPROVE),
             crate::approvals::Scope::is_valid(command.scope);
         4 Expire(_) "approvals.expire" 3 Never, Need::Replica, NO_ENUMS;
-        5 SetPolicy(_) "approvals.set_policy" 3 Always, Need::Right(CONFIGURE.on(POLICIES).and_approve()), NO_ENUMS;
+        5 SetPolicy(_) "approvals.set_policy" 3 Always, Need::Right(CONFIGURE.on(POLICIES).and(APPROVE)), NO_ENUMS;
         6 Withdraw(_) "approvals.withdraw" 3 Always, Need::Right(WITHDRAW), NO_ENUMS;
     }
     18 Workers workers {

@@ -177,10 +177,15 @@ impl Inquiry<'_> {
     fn admit(&self, permission: Permission<'_>, teams: ForTeams) -> Result<(), Refusal> {
         let view = self.view.whole();
         self.check_credential(view).map_err(Step::Credential.refusal())?;
-        let decided = rights::decide(view, self.rights, permission);
-        let named = decided.map_err(|reject| reject.naming_credential(view, self.rights.credential()));
-        named.map_err(Step::Right.refusal())?;
-        teams.check(self.rights).map_err(Step::Team.refusal())
+        let decided = Access::decide(view, self.rights, permission, teams);
+        decided.map_err(|reject| {
+            let step = if reject.kind() == Code::NotForTeams {
+                Step::Team
+            } else {
+                Step::Right
+            };
+            step.refusal()(reject.naming_credential(view, self.rights.credential()))
+        })
     }
 
     fn check_credential(&self, view: &dyn Read) -> Result<(), Reject> {

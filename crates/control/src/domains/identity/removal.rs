@@ -97,7 +97,12 @@ impl Control {
         let to = command.transfer.clone().unwrap_or_default().to;
         let outcome = self.preview_outcome(caller, command.into()).await?;
         let mut warnings = added_since(&self.replica().view(), &request.name, since);
-        warnings.extend(self.policy_warnings(to, outcome.transferred.clone()).await);
+        warnings.extend(ending_tokens(
+            &self.replica().view(),
+            &request.name,
+            self.replica().log_ms(),
+        ));
+        warnings.extend(self.owner_warnings(to, outcome.transferred.clone()).await);
         Ok(wire::RemoveOperatorResponse {
             warnings,
             ..self.removal_response(&outcome)
@@ -122,7 +127,7 @@ impl Control {
         let mut response = wire::TransferAutomationResponse::default();
         let outcome = if request.dry_run {
             let outcome = self.preview_outcome(caller, command.into()).await?;
-            response.warnings = self.policy_warnings(to, outcome.transferred.clone()).await;
+            response.warnings = self.owner_warnings(to, outcome.transferred.clone()).await;
             outcome
         } else {
             let written = self.propose(request_id, caller.actor(), command).await?;
@@ -159,16 +164,20 @@ impl Control {
         }
     }
 
-    /// Warns of the records that the access policy would deny to their new owner.
-    async fn policy_warnings(&self, owner: String, records: Vec<StoppedRecord>) -> Vec<String> {
+    /// Warns if the new owner expires, and of the records that the access policy would deny to them.
+    async fn owner_warnings(&self, owner: String, records: Vec<StoppedRecord>) -> Vec<String> {
         if records.is_empty() {
             return Vec::new();
         }
         let warnings = self.evaluate(move |view, evaluator| {
-            let owner = Rights::of(view, &owner, Fingerprint::ZERO).principal(view);
+            let rights = Rights::of(view, &owner, Fingerprint::ZERO);
+            let expiry = rights.ends_at().map(|_| {
+                format!("{owner} expires, and these records then stop; see: palyra operator describe {owner}")
+            });
+            let owner = rights.principal(view);
             let judged = records.iter().filter(|_| evaluator.in_force());
             let denials = judged.filter_map(|record| policy_warning(view, evaluator, &owner, record));
-            denials.take(WARNINGS).collect()
+            expiry.into_iter().chain(denials.take(WARNINGS)).collect()
         });
         warnings.await
     }
@@ -215,4 +224,17 @@ fn added_since(view: &dyn Read, name: &str, since: u64) -> Vec<String> {
         )
     };
     added.iter().map(warning).collect()
+}
+
+/// Warns of an operator's lasting tokens. Programs may depend on them, and a token cannot be transferred.
+fn ending_tokens(view: &dyn Read, name: &str, now: u64) -> Option<String> {
+    let mut tokens = access::tokens(view, Some(name));
+    tokens.retain(|(_, token)| token.is_lasting() && token.expires_at > now);
+    let names = Vec::from_iter(tokens.into_iter().map(|(_, token)| token.name));
+    (!names.is_empty()).then(|| {
+        format!(
+            "the programs that use these tokens of {name} need new ones: {}",
+            names.join(", ")
+        )
+    })
 }

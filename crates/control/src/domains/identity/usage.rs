@@ -30,8 +30,8 @@ fn used_by(permission: Permission<'_>) -> RightSet {
     if used.has(Right::Schedule) {
         used = used.union(JOBS.or(RUNS).any_of);
     }
-    if permission.approves {
-        used = used.union(RightSet::of(Right::Approve));
+    if let Some(further) = permission.also {
+        used = used.union(RightSet::of(further));
     }
     used
 }

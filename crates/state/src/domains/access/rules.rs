@@ -238,7 +238,7 @@ fn set_role(txn: &mut Txn<'_>, command: &SetRole) -> Result<Reply, Reject> {
     change_role(txn, operator, command.role())
 }
 
-pub(super) fn change_role(txn: &mut Txn<'_>, mut operator: Operator, after: Role) -> Result<Reply, Reject> {
+pub(crate) fn change_role(txn: &mut Txn<'_>, mut operator: Operator, after: Role) -> Result<Reply, Reject> {
     let before = operator.role();
     operator.set_role(after);
     operator.restriction.take_if(|_| after == Role::Admin);

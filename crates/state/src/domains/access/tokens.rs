@@ -229,6 +229,10 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
     }
     let parent = token(txn, shown);
     let parent_ends = parent.as_ref().map_or(u64::MAX, |parent| parent.expires_at);
+    let operator_ends = super::operator(txn, owner)
+        .map(|record| record.expires_at)
+        .filter(|at| *at != 0);
+    let ends_by = parent_ends.min(operator_ends.unwrap_or(u64::MAX));
     let inherited = parent
         .as_ref()
         .and_then(|it| it.restriction.clone())
@@ -239,7 +243,7 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
         operator: owner.to_owned(),
         role: command.role,
         created_at: txn.now,
-        expires_at: txn.now.saturating_add(command.ttl_ms).min(parent_ends),
+        expires_at: txn.now.saturating_add(command.ttl_ms).min(ends_by),
         kind: kind as i32,
         parent: Some(shown),
         issue_credentials: command.issue_credentials,

@@ -240,10 +240,14 @@ impl Rights {
 /// # Errors
 /// The refusal of the role, of a list or of an option, in that order. If several rights would do, it is the first one's.
 pub fn decide(r: &dyn Read, rights: &Rights, permission: Permission<'_>) -> Result<(), Reject> {
-    if permission.approves {
-        rights.check_role(permission.role())?;
-        rights.check(r, Right::Approve, Object::Any)?;
+    check_any_of(r, rights, permission)?;
+    match permission.also {
+        Some(further) => rights.check(r, further, Object::Any),
+        None => Ok(()),
     }
+}
+
+fn check_any_of(r: &dyn Read, rights: &Rights, permission: Permission<'_>) -> Result<(), Reject> {
     let Some(first) = permission.any_of.first() else {
         return Ok(());
     };

@@ -29,7 +29,7 @@ pub(crate) const EXTRA: Extra = Extra {
 refusals! {
     3200 RightMissing Denied:
         "{0} lacks the right {1}, and may only: {2}",
-        "use a credential whose --allow has {1}; `palyra can-i --list` shows the rights of this one";
+        "use a credential that has {1}; `palyra can-i --list` shows the rights of this one";
     3201 OperatorExpired Denied:
         "the access of operator {0} expired at {1@}",
         "ask an admin for a new credential";

@@ -11,6 +11,7 @@ use palyra_types::rights::permissions::{
 use palyra_types::rights::{Permission, areas};
 
 use super::{APPROVED_RUN, Kind, Rights, TRUSTED_LABELS, decide};
+use crate::actor::Actor;
 use crate::ids::Id;
 use crate::read::Read;
 use crate::reject::Reject;
@@ -21,6 +22,17 @@ use crate::{Command, approvals, bundles, deployments, dispatch, extras, pairing,
 pub(crate) struct Objects<'a> {
     pub(crate) r: &'a dyn Read,
     pub(crate) rights: &'a Rights,
+}
+
+/// Checks that the actor's rights cover every object of a command, for a preview that does not apply it.
+///
+/// # Errors
+/// As [`decide`].
+pub fn require_objects(r: &dyn Read, actor: &Actor, command: &Command) -> Result<(), Reject> {
+    match Rights::of_actor(r, actor).filter(Rights::has_list) {
+        Some(rights) => check_command(r, &rights, command),
+        None => Ok(()),
+    }
 }
 
 /// Checks that the rights cover every object of the command.
@@ -192,7 +204,7 @@ impl Objects<'_> {
     fn key(self, id: Id) -> Result<(), Reject> {
         let key = pairing::key(self.r, id).unwrap_or_default();
         self.need(if key.approve {
-            DEVICES.and_approve()
+            DEVICES.and(APPROVE)
         } else {
             DEVICES
         })?;

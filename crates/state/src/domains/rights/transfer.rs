@@ -17,7 +17,7 @@ use crate::reject::{Code, Reject};
 use crate::rollouts::{self, State};
 use crate::tables::{ORIGINS_OF, Text};
 use crate::txn::Txn;
-use crate::{access, bundles, check, deployments, extras, pairing};
+use crate::{access, bundles, check, deployments, extras, limits, pairing};
 
 /// The kinds of record that can be automation. A rollout is automation only if it belongs to a deployment.
 const AUTOMATION: [Kind; 4] = [Kind::Schedule, Kind::Rollout, Kind::EnrolmentKey, Kind::Receiver];
@@ -71,6 +71,16 @@ pub(crate) struct Candidate {
     pub(crate) set_at: u64,
 }
 
+impl Candidate {
+    /// When the record was last set or continued. A transfer sets a schedule again, which does not count.
+    fn changed_at(&self, origin: &Origin) -> u64 {
+        if self.set_at == origin.handed_at {
+            return origin.continued_at;
+        }
+        self.set_at.max(origin.continued_at)
+    }
+}
+
 /// Transfers the automation of the operator `from`. With `stops_recent`, recently changed records are stopped.
 /// Otherwise they stay with their owner.
 pub(crate) fn run(
@@ -82,6 +92,12 @@ pub(crate) fn run(
     if transfer.to == from {
         return Err(check::invalid("the new owner", &"it is the present one"));
     }
+    // The margin is for the clock of the caller, who may have typed a duration.
+    if transfer.changed_since > txn.now + limits::MINUTE {
+        let cause =
+            "it is in the future, so everything would be transferred; add the date, or give a duration";
+        return Err(check::invalid("--changed-since", &cause));
+    }
     let recipient = Rights::of_record(txn, access::active(txn, &transfer.to)?, Fingerprint::ZERO);
     recipient.check_role(Kind::Rollout.role())?;
     let mut outcome = Outcome::default();
@@ -92,7 +108,7 @@ pub(crate) fn run(
             let Some((found, old)) = candidate(txn, kind, &id).zip(origin(txn, kind, &id)) else {
                 continue;
             };
-            let changed_at = found.set_at.max(old.continued_at);
+            let changed_at = found.changed_at(&old);
             if transfer.distrusts(changed_at) {
                 outcome.stopped.extend(
                     stops_recent
@@ -103,7 +119,11 @@ pub(crate) fn run(
                 // The record goes on with the rights of its own owner.
                 release_own(txn, kind, &id);
             } else {
-                hand_over(txn, (kind, &id), old, &recipient)?;
+                let origin = Origin {
+                    continued_at: changed_at,
+                    ..old
+                };
+                hand_over(txn, (kind, &id), origin, &recipient)?;
                 outcome.transferred.push(StoppedRecord {
                     kind: kind.into(),
                     id,
@@ -186,7 +206,7 @@ fn candidate(r: &dyn Read, kind: Kind, name: &str) -> Option<Candidate> {
 /// When a record of automation was last changed or continued by its owner; 0 for any other record.
 pub(super) fn last_change(r: &dyn Read, kind: Kind, id: &str) -> u64 {
     match candidate(r, kind, id).zip(origin(r, kind, id)) {
-        Some((found, origin)) => found.set_at.max(origin.continued_at),
+        Some((found, origin)) => found.changed_at(&origin),
         None => 0,
     }
 }

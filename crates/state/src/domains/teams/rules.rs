@@ -10,6 +10,7 @@ use crate::actor::Actor;
 use crate::ids::Id;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
+use crate::rights::AllowList;
 use crate::rights::{self, Loss};
 use crate::tables::{DEVICE_TEAMS, OPERATORS, TEAM_DEVICES, TEAMS, Text};
 use crate::txn::Txn;
@@ -69,7 +70,15 @@ fn change(txn: &mut Txn<'_>, command: &Restrict) -> Result<Reply, Reject> {
             .or(before.teams.filter(|_| !command.all_teams)),
         work_only: command.work_only.unwrap_or(before.work_only),
     };
-    check_restriction(txn, operator.role(), after.clone().if_any().as_ref())?;
+    // As for a new operator, a list brings the role that it needs. A company's groups decide the role of its people.
+    let list = command.terms.as_ref().and_then(|terms| terms.allow.as_ref());
+    let needed = list.filter(|_| operator.company.is_none()).map(AllowList::role);
+    let role = operator.role().max(needed.unwrap_or(Role::Viewer));
+    check_restriction(txn, role, after.clone().if_any().as_ref())?;
+    if role != operator.role() {
+        access::change_role(txn, operator, role)?;
+        operator = access::active(txn, &command.operator)?;
+    }
     let after = after.if_any();
     let is_same_restriction = operator.restriction == after;
     let has_new_terms = match &command.terms {

@@ -11,7 +11,7 @@ refusals! {
         "remove a label first: `palyra node label {0} NAME-`";
     2152 LabelNeedsAdmin Denied:
         "only admins change labels while an access policy is in force",
-        "ask an admin: `palyra operator ls`";
+        "ask an admin: `palyra operator ls`; a credential with --allow needs configure=labels";
     2153 LabelReserved Invalid:
         "{0} cannot be a label, because names that start with `fact.` are reserved for facts",
         "choose another name; to see the facts of a node, run `palyra node describe NODE`";

@@ -42,6 +42,7 @@ pub(crate) fn device_info(view: &dyn Read, record: Device) -> wire::DeviceInfo {
         name: record.name,
         paired_at_ms: record.paired_at,
         paired_by: record.paired_by,
+        paired_by_token: record.paired_by_token,
         revoked_at_ms: record.revoked_at,
         revoked_by: record.revoked_by,
         reason: record.reason,

@@ -393,6 +393,7 @@ impl Control {
         let notice_ms = self.notice_ms();
         let previewed = self.evaluate(move |view, evaluator| {
             let mut start = spec::start_of(view, &request.spec.unwrap_or_default())?;
+            palyra_state::rights::require_objects(view, &actor, &start.clone().into())?;
             check_effect(view, &start, wall_ms)?;
             bundles::describe(view, &mut start);
             let owner =
