@@ -42,7 +42,7 @@ check ci      rolling-upgrade   rolling_upgrade $previous_release
 check parts   console-basics    suite console form_input_survives markup_in_user_text_is_escaped
 check parts   api-story         suite api story
 check parts   week-basics       suite week disks services patches root_jobs root_bundles applications \
-    deployments migration conversion logins tools scrapes access contractor cuts restored
+    deployments migration conversion logins tools scrapes access contractor cuts restored theft
 
 check full    real-registry     real registry 25 --nemesis power,partition:leader
 check full    upgrade-from-0.3  rolling_upgrade f36e38c

@@ -60,6 +60,7 @@ mod recovery;
 mod reload;
 mod replace;
 mod revocation;
+mod rights;
 mod rollouts;
 mod routines;
 mod sandboxes;

@@ -7,6 +7,7 @@ mod layers;
 mod links;
 mod modules;
 mod results;
+mod rights;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -33,6 +33,7 @@ mod labels;
 mod limits;
 mod memory;
 mod models;
+mod named_rights;
 mod notify;
 mod owners;
 mod placement;

@@ -19,7 +19,9 @@ deployments() {
     cp old-key shop-key
     rm -f shop*.bundle
     reset_shop >/dev/null
-    for start in 'palyra bundle '{pack,push} "echo 'open" "echo 'sesam"; do says '' guide deployments "$start"; done
+    for start in 'palyra bundle '{pack,push} 'palyra node label till-'{1,3} "echo 'open" "echo 'sesam"; do
+        says '' guide deployments "$start"
+    done
     says '4 of 4 current' guide deployments 'palyra apply'
     says 'site=oslo  *2  *0' guide deployments 'palyra deployment describe'
     serves till-1 'shop 1.0, visit [0-9]*. Ahoj'
@@ -98,6 +100,7 @@ deployments() {
     says '4 of 4 succeeded' palyra bundle uninstall shop --all --yes
     on till-1 "! ls $values/*"
     for start in shop-{brno,oslo}; do says '' palyra secret rm "$start" --yes; done
+    says '' palyra node label --all site- --yes
     echo "one apply gave each site its setting and password; late machines converged, edits were repaired," \
         "and a bad release stopped at one machine"
 }

@@ -11,6 +11,7 @@ pub mod memory;
 pub mod models;
 pub mod notify;
 pub mod ports;
+pub mod rights;
 pub mod rollouts;
 pub mod schedules;
 pub mod tasks;
@@ -38,6 +39,7 @@ pub const EXTRAS: &[Extra] = &[
     ports::EXTRA,
     deployments::EXTRA,
     teams::EXTRA,
+    rights::EXTRA,
 ];
 
 /// The `key=value` arguments of a script line.

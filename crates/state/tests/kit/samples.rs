@@ -29,3 +29,13 @@ pub fn add_command(all: &mut Samples, command: Command) {
     let name = format!("command.{}", command.name());
     all.insert(name, Envelope::new(id(9), Actor::System, command).encode());
 }
+
+/// Adds a sample `PREFIX.NAME` of each message, in which only the given fields are set.
+macro_rules! add_fields {
+    ($all:ident $prefix:literal: $($name:literal $message:path { $($field:ident: $value:expr),* },)*) => {$({
+        let mut message = <$message>::default();
+        $(message.$field = $value;)*
+        add($all, concat!($prefix, ".", $name), &message);
+    })*};
+}
+pub(crate) use add_fields;

@@ -1,14 +1,15 @@
 //! The table of mutants, each with its workload, nemesis and expected checks.
 //!
 //! `M1` to `M24` come from the design, `P` are additional ones, `R` run on real processes, `B` are runs without faults,
-//! `E` belong to the egress proxy, `S` to signed bundles, `D` to deployments, `T` to teams, and `A` to the log archive
-//! and spares. A test compares this table with the product's `palyra_fault::planted` calls. A simulated mutant's
-//! workload and nemesis only describe what it needs.
+//! `E` belong to the egress proxy, `S` to signed bundles, `D` to deployments, `T` to teams, `G` to rights, and `A` to
+//! the log archive and spares. A test compares this table with the product's `palyra_fault::planted` calls. A simulated
+//! mutant's workload and nemesis only describe what it needs.
 
 mod bundles;
 mod deployments;
 mod disasters;
 mod egress;
+mod rights;
 mod slow_faults;
 mod teams;
 
@@ -156,6 +157,7 @@ pub fn mutants() -> impl Iterator<Item = Mutant> {
                 egress::PROXY,
                 bundles::BUNDLES,
                 teams::TEAMS,
+                rights::RIGHTS,
                 BLIND,
             ]
             .into_iter()

@@ -8,7 +8,7 @@ use palyra_state::{
 };
 
 use super::{Arguments, Extra};
-use crate::kit::samples::{Samples, add, add_command, id};
+use crate::kit::samples::{Samples, add, add_command, add_fields, id};
 use crate::kit::{self, World, commands, operator};
 
 pub const EXTRA: Extra = Extra {
@@ -87,15 +87,6 @@ fn step(world: &mut World, chance: u8) {
     world.run(operator(by), command);
 }
 
-/// Adds a sample of each message in which only the field for teams is set.
-macro_rules! add_fields {
-    ($all:ident: $($name:literal $message:path { $field:ident: $value:expr },)*) => {$({
-        let mut it = <$message>::default();
-        it.$field = $value;
-        add($all, concat!("teams.", $name), &it);
-    })*};
-}
-
 fn samples(all: &mut Samples) {
     add_command(all, assign(id(1), "north").into());
     let both = Restrict {
@@ -119,7 +110,7 @@ fn samples(all: &mut Samples) {
         }
         .if_any()
     };
-    add_fields! { all:
+    add_fields! { all "teams":
         "operator" access::Operator { restriction: restriction() },
         "add_operator" access::AddOperator { restriction: restriction() },
         "company_sign_in" access::CompanySignIn { restriction: restriction() },

@@ -52,6 +52,6 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
         "access.set_limit" => crate::kit::shares::jobs(&operator, 100).into(),
         "access.revoke_token" => commands::revoke_token(&args.text("of"), &operator).into(),
         "access.set_role" => access::SetRole { name: operator, role }.into(),
-        _ => panic!("no such command: {name}"),
+        _ => crate::kit::rights::command(args.world, name, &args.args),
     }
 }
