@@ -148,7 +148,7 @@ def write_api(file: Path) -> None:
     services: dict[str, list[str]] = {}
     for path, operations in DOCUMENT["paths"].items():
         for verb, operation in operations.items():
-            # Calls with their own security scheme sign a browser in and out.
+            # Calls with their own security scheme sign a browser in and out, or a pipeline in.
             if "security" not in operation:
                 service = operation["operationId"].partition("_")[0].replace("Dispatch", "Job")
                 services.setdefault(service, []).append(method(verb, path, operation))

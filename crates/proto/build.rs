@@ -25,7 +25,7 @@ const HASHABLE: [&str; 7] = [
 
 /// The services whose generated servers Palyra or its tests use. The table of calls routes all others, so their servers
 /// would only take time to compile.
-const SERVERS: [&str; 7] = [
+const SERVERS: [&str; 8] = [
     "AccessService",
     "EnrolService",
     "JoinService",
@@ -33,6 +33,7 @@ const SERVERS: [&str; 7] = [
     "LoginService",
     "NodeService",
     "Peer",
+    "PipelineService",
 ];
 
 /// This workspace's `.cargo/config.toml` sets it. Other programs that depend on this crate get every server.

@@ -40,6 +40,7 @@ pub(crate) mod identity {
     pub(crate) mod console;
     pub(crate) mod devices;
     pub(crate) mod pairing;
+    pub(crate) mod pipeline;
     pub(crate) mod readmit;
     mod removal;
     pub(crate) mod revocation;

@@ -72,6 +72,7 @@ pub use domains::identity::pairing::enrol::{
 };
 pub use domains::identity::pairing::install::{InstallCommand, Installer};
 pub use domains::identity::pairing::requests::{Fetched, new_certificate};
+pub use domains::identity::pipeline::{KnownIssuer, VerifiedJob, pipeline_refused};
 pub use domains::identity::tokens::TokenSecret;
 pub use domains::nodes::poll::PollAnswer;
 pub use domains::nodes::registration::{Registered, Registration};

@@ -181,6 +181,23 @@ impl TrustDomain {
         ))
     }
 
+    /// Returns the trust domain of a cluster's root CA certificate (DER), or `None` for any other certificate.
+    pub fn of_root(der: &[u8]) -> Option<Self> {
+        let certificate = parse_certificate(der).ok()?;
+        let subject = certificate.subject();
+        let name = subject.iter_common_name().next()?.as_str().ok()?;
+        let words: Vec<&str> = name.split(' ').collect();
+        if !matches!(words[..], ["palyra", cluster_id, "root", ..] if is_ulid(cluster_id)) {
+            return None;
+        }
+        Self::new(subject.iter_organization().next()?.as_str().ok()?).ok()
+    }
+
+    /// Returns the audience that a pipeline's ID token must have: `spiffe://<trust domain>`. A restore keeps it.
+    pub fn audience(&self) -> String {
+        format!("spiffe://{self}")
+    }
+
     /// The text form.
     pub fn as_str(&self) -> &str {
         &self.0

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use palyra_control::convert::cut;
 pub(crate) use palyra_control::convert::detail;
 use palyra_control::{Class, Error};
+use palyra_proto::common::v1::ErrorDetail;
 use prost::Message as _;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
@@ -19,7 +20,11 @@ pub(crate) fn status(error: &Error, served_by: u64) -> Status {
     if let Error::Internal(source) = error {
         tracing::error!(source, "internal error");
     }
-    let detail = detail(error, served_by);
+    with_detail(error.class(), &detail(error, served_by))
+}
+
+/// Builds the gRPC status of an error of this class.
+pub(crate) fn with_detail(class: Class, detail: &ErrorDetail) -> Status {
     let text = if detail.next.is_empty() {
         format!("{}: {}", detail.code, detail.message)
     } else {
@@ -27,7 +32,7 @@ pub(crate) fn status(error: &Error, served_by: u64) -> Status {
     };
     let mut metadata = MetadataMap::new();
     metadata.insert_bin(TRAILER, MetadataValue::from_bytes(&detail.encode_to_vec()));
-    Status::with_details_and_metadata(code(error.class()), cut(&text), Bytes::new(), metadata)
+    Status::with_details_and_metadata(code(class), cut(&text), Bytes::new(), metadata)
 }
 
 /// Converts tonic's own errors for oversized or undecodable messages to Palyra errors. Returns `None` for any other
@@ -81,7 +86,6 @@ mod tests {
     use super::*;
     use palyra_control::Refusal;
     use palyra_control::convert::MESSAGE_MAX;
-    use palyra_proto::common::v1::ErrorDetail;
 
     fn decoded(status: &Status) -> ErrorDetail {
         let bytes = status.metadata().get_bin(TRAILER).unwrap().to_bytes().unwrap();

@@ -151,6 +151,7 @@ mod tests {
         "palyra.pairing.v1.EnrolService",
         "palyra.cluster.v1.JoinService",
         "palyra.access.v1.LoginService",
+        "palyra.pipeline.v1.PipelineService",
         "palyra.peer.v1.Peer",
     ];
 

@@ -19,6 +19,7 @@ mod mcp;
 mod models;
 mod oidc;
 mod openapi;
+mod pipeline;
 mod problem;
 mod released;
 mod request;
@@ -56,6 +57,7 @@ struct Api {
     calls: HashMap<String, Arc<Call>>,
     forms: BytesFormats,
     guesses: Guesses,
+    issuers: oidc::Issuers,
     console: console::Console,
     /// The path prefix under which a reverse proxy exposes this listener. May be empty.
     path_prefix: String,
@@ -92,6 +94,8 @@ fn router(
             get(async move |asked: HeaderMap| document.answer(&asked)),
         )
         .route_service(login::POLL, login::service(control.clone()))
+        .route(pipeline::PATH, post(pipeline::over_json))
+        .route(pipeline::RPC, post(pipeline::over_grpc))
         .route(mcp::PATH, post(mcp::answer))
         .route(stream::PATH, get(stream::upgrade))
         .route(tunnel::PATH, get(tunnel::upgrade))
@@ -112,6 +116,7 @@ fn router(
         calls: by_rpc,
         forms,
         guesses: Guesses::default(),
+        issuers: oidc::Issuers::default(),
         console: console::Console::new(path_prefix, provider),
         path_prefix: path_prefix.to_owned(),
         trusted_origins,

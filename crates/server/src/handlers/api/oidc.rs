@@ -2,10 +2,14 @@
 //!
 //! A replica starts and serves even if the provider is down. Any failure denies the sign-in. The provider's keys are
 //! fetched for each token, so key rotation takes effect immediately. The console handles cookies and sessions.
+//!
+//! [`Issuers`] and [`job`] serve the sign-in of pipelines, which needs no `[oidc]` section.
 
 mod client_key;
 mod https;
-mod id_token;
+pub(super) mod id_token;
+mod issuers;
+pub(super) mod job;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +30,7 @@ use tokio::time::timeout;
 use crate::base::config::{ClientAuthMethod, OidcSection, https_url};
 use client_key::ClientKey;
 use https::Https;
+pub(super) use issuers::Issuers;
 
 /// The timeout for requests to the provider.
 const TIMEOUT: Duration = Duration::from_secs(15);

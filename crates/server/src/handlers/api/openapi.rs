@@ -10,7 +10,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::calls::{BodyKind, Call};
 use super::json::{BytesFormat, BytesFormats};
-use super::{blobs, browser};
+use super::{blobs, browser, pipeline};
 
 /// The documented error statuses. 500 is omitted because it indicates a bug.
 const REFUSALS: &[(&str, &str)] = &[
@@ -55,6 +55,10 @@ pub(super) fn document(calls: &[Call], forms: &BytesFormats) -> Json {
     paths.insert(browser::SIGN_IN.to_owned(), json!({ "post": sign_in() }));
     let sign_out = cookie_operation("SignOut", "Ends the cookie's session and clears the cookie.");
     paths.insert(browser::SIGN_OUT.to_owned(), json!({ "post": sign_out }));
+    paths.insert(
+        pipeline::PATH.to_owned(),
+        json!({ "post": pipeline::operation() }),
+    );
     paths.insert(blobs::PATH.to_owned(), blobs::operations());
     let problem =
         json!({ "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } } });

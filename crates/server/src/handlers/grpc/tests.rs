@@ -60,7 +60,15 @@ fn declared() -> BTreeSet<String> {
     let pool = prost_reflect::DescriptorPool::decode(palyra_proto::DESCRIPTORS).unwrap();
     let mut found = BTreeSet::new();
     for service in pool.services() {
-        if !["EnrolService", "JoinService", "LoginService", "Peer"].contains(&service.name()) {
+        if ![
+            "EnrolService",
+            "JoinService",
+            "LoginService",
+            "Peer",
+            "PipelineService",
+        ]
+        .contains(&service.name())
+        {
             found.extend(
                 service
                     .methods()

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::base::config::https_url;
-use crate::net::outbound::{Client, Trust, read_certificates};
+use crate::net::outbound::{Client, Trust, certificates, read_certificates};
 
 /// The maximum response size, large enough for an ID token with thousands of groups.
 const ANSWER_MAX: usize = 1 << 20;
@@ -24,6 +24,16 @@ impl Https {
             Some(path) => Trust::none(advice)
                 .and(read_certificates(path).with_context(|| format!("ca_file {}", path.display()))?),
             None => Trust::system(advice),
+        };
+        Client::new(trust).map(Https)
+    }
+
+    /// Creates a client for a pipeline's issuer. It trusts the CAs in `pem`, or the system's CAs if that is empty.
+    pub(super) fn for_issuer(pem: &str) -> Result<Https> {
+        let advice = "give the operator the issuer's CA certificate with --issuer-ca";
+        let trust = match pem {
+            "" => Trust::system(advice),
+            pem => Trust::none(advice).and(certificates(pem).context("--issuer-ca")?),
         };
         Client::new(trust).map(Https)
     }

@@ -1,16 +1,17 @@
 //! Validates an ID token (OpenID Connect Core, 3.1.3.7) and reads the user's name and groups from its claims.
 //!
 //! Only asymmetric signatures by the provider's published keys are accepted, never a key in the token's own header. No
-//! claim is read before the signature is verified.
+//! claim is believed before the signature is verified.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use aws_lc_rs::signature::{self as algorithms, RsaPublicKeyComponents, UnparsedPublicKey};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use palyra_state::Digest;
 use serde_json::Value;
 
 /// The tolerated clock difference between the identity provider and this replica, in seconds.
-const LEEWAY: f64 = 60.0;
+pub(super) const LEEWAY: f64 = 60.0;
 
 /// The signature algorithms that [`verify`] knows.
 const ALGORITHMS: [&str; 11] = [
@@ -28,31 +29,79 @@ pub(super) struct Expected<'a> {
 
 /// Verifies the token against `keys` (a JWKS) and the expected values, and returns its claims.
 pub(super) fn validate(token: &str, keys: &Value, expected: &Expected<'_>) -> Result<Value> {
-    let [header, payload, signature] = token.split('.').collect::<Vec<_>>()[..] else {
-        bail!("it is not a signed JWT");
-    };
-    let signed = &token.as_bytes()[..=header.len() + payload.len()];
-    let (header, signature): (Value, _) = (serde_json::from_slice(&decode(header)?)?, decode(signature)?);
-    ensure!(header["crit"].is_null(), "it needs an unknown extension");
-    let algorithm = header["alg"].as_str().unwrap_or_default();
-    ensure!(
-        ALGORITHMS.contains(&algorithm),
-        "its signature ({algorithm:.16}) uses an unsupported algorithm; have the provider use one of {}",
-        ALGORITHMS.join(", ")
-    );
-    let fits = |key: &&Value| {
-        (header["kid"].is_null() || key["kid"] == header["kid"])
-            && (key["alg"].is_null() || key["alg"] == algorithm)
-            && (key["use"].is_null() || key["use"] == "sig")
-    };
-    let mut candidates = members(&keys["keys"]).iter().filter(fits);
-    ensure!(
-        candidates.any(|key| verify(algorithm, key, signed, &signature).is_some()),
-        "its signature ({algorithm:.16}) does not match any key that the provider publishes"
-    );
-    let claims = serde_json::from_slice(&decode(payload)?)?;
+    let claims = Signed::parse(token)?.verify(keys)?;
     check_claims(&claims, expected)?;
     Ok(claims)
+}
+
+/// A well-formed JWT with a supported algorithm. Its signature is not verified yet.
+pub(crate) struct Signed<'a> {
+    /// The encoded header and payload, which the signature covers.
+    signed: &'a str,
+    header: Value,
+    claims: Value,
+    signature: Vec<u8>,
+}
+
+impl<'a> Signed<'a> {
+    pub(crate) fn parse(token: &'a str) -> Result<Signed<'a>> {
+        const MALFORMED: &str = "it is not a signed JWT";
+        let [header, payload, signature] = token.split('.').collect::<Vec<_>>()[..] else {
+            bail!(MALFORMED);
+        };
+        let parsed = Signed {
+            signed: &token[..=header.len() + payload.len()],
+            header: decode_json(header).context(MALFORMED)?,
+            claims: decode_json(payload).context(MALFORMED)?,
+            signature: decode(signature).context(MALFORMED)?,
+        };
+        ensure!(parsed.header["crit"].is_null(), "it needs an unknown extension");
+        let algorithm = parsed.algorithm();
+        ensure!(
+            ALGORITHMS.contains(&algorithm),
+            "its signature ({algorithm:.16}) uses an unsupported algorithm; have the provider use one of {}",
+            ALGORITHMS.join(", ")
+        );
+        Ok(parsed)
+    }
+
+    fn algorithm(&self) -> &str {
+        self.header["alg"].as_str().unwrap_or_default()
+    }
+
+    /// Returns the issuer that the token claims to have. It may only choose among issuers that are already trusted.
+    pub(crate) fn unverified_issuer(&self) -> &str {
+        self.claims["iss"].as_str().unwrap_or_default()
+    }
+
+    /// Returns a hash that identifies the token. It leaves out the signature, which has several valid forms.
+    pub(crate) fn digest(&self) -> Digest {
+        Digest::of(self.signed.as_bytes())
+    }
+
+    /// Returns whether `keys` (a JWKS) has the key that the token names or, if it names none, the key that signed it.
+    pub(crate) fn has_key_in(&self, keys: &Value) -> bool {
+        match &self.header["kid"] {
+            Value::Null => self.verify(keys).is_ok(),
+            id => members(&keys["keys"]).iter().any(|key| key["kid"] == *id),
+        }
+    }
+
+    /// Verifies the signature against `keys` (a JWKS), and returns the claims.
+    pub(crate) fn verify(&self, keys: &Value) -> Result<Value> {
+        let algorithm = self.algorithm();
+        let fits = |key: &&Value| {
+            (self.header["kid"].is_null() || key["kid"] == self.header["kid"])
+                && (key["alg"].is_null() || key["alg"] == algorithm)
+                && (key["use"].is_null() || key["use"] == "sig")
+        };
+        let mut candidates = members(&keys["keys"]).iter().filter(fits);
+        ensure!(
+            candidates.any(|key| verify(algorithm, key, self.signed.as_bytes(), &self.signature).is_some()),
+            "its signature ({algorithm:.16}) does not match any key that the provider publishes"
+        );
+        Ok(self.claims.clone())
+    }
 }
 
 fn verify(algorithm: &str, key: &Value, signed: &[u8], signature: &[u8]) -> Option<()> {
@@ -112,13 +161,18 @@ fn check_claims(claims: &Value, expected: &Expected<'_>) -> Result<()> {
         claims["sub"].as_str().is_some_and(|sub| !sub.is_empty()),
         "it has no subject"
     );
+    check_times(claims, expected.now)
+}
+
+/// Checks `exp`, `iat` and `nbf` against `now`, in seconds since the Unix epoch.
+pub(super) fn check_times(claims: &Value, now: f64) -> Result<()> {
     let time = |name| {
         claims[name]
             .as_f64()
             .with_context(|| format!("it has no time in {name}"))
     };
     ensure!(
-        expected.now < time("exp")? + LEEWAY,
+        now < time("exp")? + LEEWAY,
         "it has expired by this replica's clock"
     );
     let begins = time("iat")?.max(if claims["nbf"].is_null() {
@@ -127,7 +181,7 @@ fn check_claims(claims: &Value, expected: &Expected<'_>) -> Result<()> {
         time("nbf")?
     });
     ensure!(
-        begins <= expected.now + LEEWAY,
+        begins <= now + LEEWAY,
         "it is not valid yet by this replica's clock"
     );
     Ok(())
@@ -175,10 +229,14 @@ pub(super) fn groups(claims: &Value, name: &str) -> Vec<String> {
 }
 
 /// Returns a value as a list. Providers may send a single element without the enclosing array.
-fn members(value: &Value) -> &[Value] {
+pub(super) fn members(value: &Value) -> &[Value] {
     value
         .as_array()
         .map_or(std::slice::from_ref(value), Vec::as_slice)
+}
+
+fn decode_json(text: &str) -> Result<Value> {
+    Ok(serde_json::from_slice(&decode(text)?)?)
 }
 
 fn decode(text: &str) -> Result<Vec<u8>> {
