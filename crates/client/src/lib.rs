@@ -28,6 +28,7 @@ pub mod plane;
 pub mod pool;
 pub mod quic;
 mod retry_outcome;
+mod runner;
 pub mod stream;
 pub mod way;
 
@@ -42,4 +43,5 @@ pub use ids::{fill_random, new_ulid, wall_ms};
 pub use plane::{Connection, Incoming};
 pub use pool::{Endpoints, Limits, Pool, Reached, Repeat};
 pub use quic::{QuicConnection, QuicOptions};
+pub use runner::request_github_id_token;
 pub use stream::ByteStream;

@@ -42,6 +42,17 @@ pub fn settings<T>(access: impl FnOnce(&mut Settings) -> T) -> T {
     access(&mut SETTINGS.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
+/// Connects to a service that is not a replica: through the proxy that applies to it, or else directly.
+pub(crate) async fn to_outside_service(address: &Address) -> Result<tokio::net::TcpStream, String> {
+    let proxy = settings(|settings| settings.proxy_for(address).ok());
+    let path = Path {
+        way: if proxy.is_some() { Way::Proxy } else { Way::Tcp },
+        address: address.clone(),
+        proxy,
+    };
+    carrier::open(&path).await
+}
+
 /// A way to a replica. The order is that of preference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

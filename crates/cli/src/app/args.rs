@@ -78,8 +78,11 @@ pub(crate) enum Command {
     /// Manage contexts (the clusters and credentials saved on this machine)
     #[command(subcommand, alias = "contexts")]
     Context(crate::app::context::Verb),
-    /// Sign in through a browser and save a short-lived token
-    #[command(after_help = "Example:\n  palyra login https://palyra.example:7440\n  palyra login")]
+    /// Sign in through a browser, or as a CI job, and save a short-lived token
+    #[command(
+        after_help = "Example:\n  palyra login https://palyra.example:7440\n  palyra login\n  \
+                      palyra login https://palyra.example:7440 --operator shop-ci"
+    )]
     Login(crate::app::login::Login),
     /// Revoke and delete the token that `palyra login` saved
     #[command(after_help = "Example:\n  palyra logout")]

@@ -1,7 +1,10 @@
 //! `palyra login` and `palyra logout`: get and revoke a short-lived token, which the user approves in any browser.
+//! With `--operator`, a CI job gets the token for its ID token instead.
 //!
 //! The token is generated locally, and the sign-in link contains only its hash. No port is opened on this machine, and
 //! nothing is written before the approval. A context with a certificate is never replaced.
+
+mod job;
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,6 +13,7 @@ use clap::Args;
 use palyra_client::context::{ApiSettings, Context, Contexts, check_name};
 use palyra_client::{ApiTrust, Class, Client, ConnectOptions, Endpoints, Error, Token, fill_random};
 use palyra_proto::access::v1::RevokeTokenRequest;
+use palyra_proto::pipeline::v1::SignInPipelineRequest;
 use palyra_state::Code;
 use palyra_state::access::{login_digits, token_key};
 
@@ -22,6 +26,8 @@ use crate::shared::output::note;
 
 /// The default time that the user has to sign in and approve. `--timeout` overrides it.
 const TIMEOUT: Duration = Duration::from_secs(600);
+/// The default time for a job's sign-in. It leaves time for another replica after one that does not respond.
+const JOB_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL: Duration = Duration::from_millis(500);
 
 /// The options of `palyra login`.
@@ -36,12 +42,29 @@ pub(crate) struct Login {
     /// Print the sign-in link instead of opening a browser
     #[arg(long)]
     print: bool,
+    /// Sign a CI job in as this operator, with the ID token in `PALYRA_ID_TOKEN` or else one from GitHub's runner
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["role", "print"])]
+    operator: Option<String>,
+    /// The audience to request from GitHub's runner. Default: that of the cluster whose root CA is in --cacert
+    #[arg(long, requires = "operator")]
+    audience: Option<String>,
 }
 
-/// Shows the sign-in link and check digits, waits for approval, saves the token in a context and selects that context.
+/// Gets a token, saves it in a context and selects that context.
 pub(crate) async fn login(global: &Global, login: Login) -> Result {
     let home = Global::home()?;
-    let (name, mut settings) = destination(global, &home, login.url)?;
+    let url = match (&login.url, &login.operator, &global.endpoint) {
+        // A job has no browser, so it needs no URL besides its endpoints.
+        (None, Some(_), Some(endpoints)) => {
+            let endpoints = bearer::parse_endpoints(endpoints)?;
+            endpoints
+                .as_slice()
+                .first()
+                .map(|first| format!("https://{first}"))
+        }
+        _ => login.url.clone(),
+    };
+    let (name, mut settings) = destination(global, &home, url)?;
     let mut random = [0; 32];
     fill_random(&mut random);
     let secret = format!("palyra_{}", hex::encode(random));
@@ -57,28 +80,17 @@ pub(crate) async fn login(global: &Global, login: Login) -> Result {
         ConnectOptions::default(),
     )?;
     let replicas = client.poll_login().await?.http_addrs;
-
-    let key = token_key(secret.as_bytes());
-    let role = login.role.map(|role| format!("&role={role}")).unwrap_or_default();
-    let page = format!("/console/do/login?key={key}{role}");
-    let (link, digits) = (format!("{}{page}", settings.login_url), login_digits(key));
-    note(&format!("open this link in a browser, on any machine:\n  {link}"));
-    note(&format!("check digits: {} {}", &digits[..3], &digits[3..]));
-    if !login.print {
-        console::open(&link);
+    if let Some(operator) = &login.operator {
+        let request = SignInPipelineRequest {
+            operator: operator.clone(),
+            id_token: job::id_token(login.audience.as_deref(), &settings.authorities).await?,
+            secret: secret.clone(),
+        };
+        let patient = client.clone().with_timeout(global.timeout.unwrap_or(JOB_TIMEOUT));
+        patient.sign_in_pipeline(&request).await?;
+    } else {
+        in_browser(global, &login, &client, &settings, &secret, &replicas).await?;
     }
-    // Find the replica that the link points to: the one with the link's host, or else the one that responded.
-    let linked = replicas
-        .iter()
-        .find(|address| *address == host(&settings.login_url))
-        .or(replicas.first());
-    let waiting = approval(&client, linked, &page);
-    tokio::time::timeout(global.timeout.unwrap_or(TIMEOUT), waiting)
-        .await
-        .map_err(|_| {
-            let again = format!("palyra login {}", settings.login_url);
-            Failure::local(Class::Expired, "the login was not approved in time", again)
-        })??;
 
     let identity = client.whoami().await?;
     settings.endpoints = client.pool().addresses();
@@ -97,6 +109,38 @@ pub(crate) async fn login(global: &Global, login: Login) -> Result {
         note("PALYRA_TOKEN is set, and overrides this login until you unset it");
     }
     crate::nouns::operator::print_identity(global.out(), &name, identity, false)
+}
+
+/// Shows the sign-in link and check digits, and waits for the approval. `replicas` are the HTTP addresses of all.
+async fn in_browser(
+    global: &Global,
+    login: &Login,
+    client: &Client,
+    settings: &ApiSettings,
+    secret: &str,
+    replicas: &[String],
+) -> Result {
+    let key = token_key(secret.as_bytes());
+    let role = login.role.map(|role| format!("&role={role}")).unwrap_or_default();
+    let page = format!("/console/do/login?key={key}{role}");
+    let (link, digits) = (format!("{}{page}", settings.login_url), login_digits(key));
+    note(&format!("open this link in a browser, on any machine:\n  {link}"));
+    note(&format!("check digits: {} {}", &digits[..3], &digits[3..]));
+    if !login.print {
+        console::open(&link);
+    }
+    // Find the replica that the link points to: the one with the link's host, or else the one that responded.
+    let linked = replicas
+        .iter()
+        .find(|address| *address == host(&settings.login_url))
+        .or(replicas.first());
+    let waiting = approval(client, linked, &page);
+    tokio::time::timeout(global.timeout.unwrap_or(TIMEOUT), waiting)
+        .await
+        .map_err(|_| {
+            let again = format!("palyra login {}", settings.login_url);
+            Failure::local(Class::Expired, "the login was not approved in time", again)
+        })?
 }
 
 /// Polls until the login is approved. Prints a second link if a replica other than `linked` responds.

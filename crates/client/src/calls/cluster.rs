@@ -1,4 +1,6 @@
-//! Calls that manage the replicas (leadership, snapshots, diagnostics), and the call that `palyra login` polls.
+//! Calls that manage the replicas (leadership, snapshots, diagnostics), and the calls of `palyra login`.
+
+use std::time::Duration;
 
 use palyra_proto::access::v1::login_service_client::LoginServiceClient;
 use palyra_proto::access::v1::{PollLoginRequest, PollLoginResponse};
@@ -9,9 +11,15 @@ use palyra_proto::cluster::v1::{
 use palyra_proto::debug::v1::{
     CollectLogsRequest, InspectReplicasRequest, ReplicaReports, SetLogLevelRequest,
 };
+use palyra_proto::pipeline::v1::pipeline_service_client::PipelineServiceClient;
+use palyra_proto::pipeline::v1::{SignInPipelineRequest, SignInPipelineResponse};
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::pool::Repeat;
+
+/// How long a replica may wait for the keys of a pipeline's issuer.
+const ISSUER_WAIT: Duration = Duration::from_secs(15);
 
 impl Client {
     /// Transfers leadership to replica `to`, or to the most up-to-date voter if `to` is 0. The client does not retry
@@ -52,5 +60,24 @@ impl Client {
         let response = self.read(poll).await?;
         self.pool().learn(&response.http_addrs);
         Ok(response)
+    }
+
+    /// Exchanges a CI job's ID token for an API token. Only a request with a `secret` is retried when its outcome is
+    /// unknown, because the ID token works once.
+    pub async fn sign_in_pipeline(
+        &self,
+        request: &SignInPipelineRequest,
+    ) -> Result<SignInPipelineResponse, Error> {
+        let repeat = if request.secret.is_empty() {
+            Repeat::Once
+        } else {
+            Repeat::Read
+        };
+        let send = |channel| async move {
+            PipelineServiceClient::new(channel)
+                .sign_in_pipeline(request.clone())
+                .await
+        };
+        self.pool().call(repeat, self.limits(ISSUER_WAIT), send).await
     }
 }
