@@ -137,6 +137,7 @@ lint_scripts() {
         grep -vE '/(api|console|deploy|egress|kernel|models|observe|readme)/test.sh')
     shellcheck --external-sources "${suites[@]}" tests/{run,steps.sh,checks.sh,released/programs} .ci/{run,rustc} \
         cluster/{lab,lab-packages,measure-ssh,progress,workers.sh,example/api-call,example/bundle/greet} wasm/build \
+        cluster/example/pipelines/web/build \
         crates/capability/src/standard.sh \
         crates/server/src/handlers/api/install.sh packaging/{removal.sh,deb/*} \
         packaging/{build-agent,build-windows-agent,package-agent,lib.sh,agent/{setup,postinst,prerm,postrm}}
