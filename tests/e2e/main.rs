@@ -51,6 +51,7 @@ mod opaque;
 mod open_url;
 mod operations;
 mod pairing;
+mod pipelines;
 mod policy;
 mod ports;
 mod public;

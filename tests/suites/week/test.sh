@@ -6,8 +6,8 @@ set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
 : "${PALYRA_BIN:?names the directory of palyrad and palyra}"
 # `signers` comes last, because two machines then no longer trust the key with which the other parts sign.
-parts=${*:-disks services patches root_jobs root_off root_bundles applications deployments upgrade conversion
-    migration damage half_alive failed_rotation single_rollback check_with_secret other_systems full_disk
+parts=${*:-disks services patches root_jobs root_off root_bundles applications deployments pipelines upgrade
+    conversion migration damage half_alive failed_rotation single_rollback check_with_secret other_systems full_disk
     released_service package released_agent logins tools scrapes access contractor cuts restored site_lost signers}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-week.XXXXXX)")
@@ -24,12 +24,13 @@ source=$PWD
 . tests/suites/week/ports.sh
 . tests/suites/week/teams.sh
 . tests/suites/week/archive.sh
+. tests/suites/week/pipelines.sh
 
 lab() { "$source/cluster/lab" "$@"; }
 on() { lab shell "$1" bash -euc "$2"; } # on MACHINE SCRIPT
 stop_all() {
     local name
-    for name in filler receiver shell request forward prometheus delay tinyproxy s3; do stop $name; done
+    for name in filler receiver shell request forward prometheus delay tinyproxy s3 issuer vault; do stop $name; done
     [ $EUID != 0 ] || lab down
     ! mountpoint -q "$run/machines/small" || umount -l "$run/machines/small"
 }
