@@ -108,9 +108,10 @@ fn job_signs_in_once_and_the_journal_has_its_repository_and_commit() {
     let id_token = site.gitlab(&json!({}));
     site.login("lab-ci", &format!("\u{feff} {id_token}\r\n"))
         .exits(0, "lab-ci");
-    site.login("lab-ci", &id_token).exits(3, "used");
+    site.login("lab-ci", &id_token).exits(3, "already exchanged");
     // Base64 padding gives the same signature another form.
-    site.login("lab-ci", &format!("{id_token}==")).exits(3, "used");
+    site.login("lab-ci", &format!("{id_token}=="))
+        .exits(3, "already exchanged");
     let rows = site.sign_ins();
     assert_eq!(rows.len(), 2, "{rows:?}");
     for repository in ["acme/shop", "acme/till"] {

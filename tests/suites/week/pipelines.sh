@@ -6,11 +6,13 @@ pipeline_block() {
     awk -v text="$1" '/^```/ { if (on && index(block, text)) printf "%s", block; on = /sh$/; block = ""; next }
         { block = block $0 "\n" }' "$source/docs/guides/pipelines.md" | grep ''
 }
-# bind_pipeline ISSUER_IN_THE_GUIDE ISSUER CA: runs the guide's command with another issuer.
+# bind_pipeline add|set ISSUER_IN_THE_GUIDE ISSUER CA: runs the guide's command with another issuer.
 bind_pipeline() {
     local command
-    command=$(pipeline_block "--issuer $1")
-    says "$audience" eval "${command/"$1"/"$2 --issuer-ca $3"}"
+    command=$(pipeline_block "--issuer $2")
+    command=${command/operator add/operator $1}
+    says '' eval "${command/"$2"/"$3 --issuer-ca $4"}"
+    says "$audience" palyra operator ls
 }
 # workflow github|gitlab NUMBER [JOB...]: runs the jobs for the commit c0ffeeNUMBER.
 workflow() {
@@ -64,7 +66,7 @@ start_signer() {
 }
 
 pipeline_at_github() {
-    bind_pipeline https://token.actions.githubusercontent.com "$mock/github" issuer.crt
+    bind_pipeline add https://token.actions.githubusercontent.com "$mock/github" issuer.crt
     released github 1
     claims='&ref=refs/heads/topic' fails 3 'claim ref is "refs/heads/topic"' workflow github 2
     claims='&repository_id=4712' fails 3 'claim repository_id is "4712"' workflow github 2
@@ -80,25 +82,17 @@ gitlab_refusals() {
     mint=$3 fails 3 'claim project_id is "4712"' workflow gitlab "$1"
     token=$(bash -c "$mint" - "$audience")
     mint="echo $token" says '' workflow gitlab "$1" build
-    mint="echo $token" fails 3 'used' workflow gitlab "$1" staging
+    mint="echo $token" fails 3 'already exchanged' workflow gitlab "$1" staging
     mint=$4 await 90 "the refusal of an expired ID token" fails 3 'has expired' workflow gitlab "$1" build
 }
 
 pipeline_at_gitlab() {
     local mint
-    replace_pipeline "$mock/gitlab" issuer.crt
+    bind_pipeline set https://gitlab.com "$mock/gitlab" issuer.crt
     mint=$(mock_token sha=c0ffee3)
     released gitlab 3
     gitlab_refusals 4 "$(mock_token ref_path=refs/heads/topic)" "$(mock_token project_id=4712)" "$(mock_token age=400)"
     other_digest_is_refused gitlab 5
-}
-
-# replace_pipeline ISSUER CA: binds the name web-ci to GitLab's claims at this issuer.
-replace_pipeline() {
-    says '' palyra operator remove web-ci --reason 'another issuer' --yes
-    says '' palyra operator forget web-ci --yes
-    bind_pipeline https://gitlab.com "$1" "$2"
-    says '' palyra bundle push other-web.bundle --owner web-ci
 }
 
 # vault_role NAME TTL PROJECT BRANCH: Vault issues ID tokens with GitLab's claims. Prints the command that gets one.
@@ -126,7 +120,7 @@ pipeline_at_vault() {
     job_token=$("$vault" write -field=token auth/userpass/login/job password=job)
     # This token is of another branch, so that it cannot be spent during the minute of leeway after its expiry.
     expired=$(bash -c "$(vault_role short 1s 4711 old)")
-    replace_pipeline "$VAULT_ADDR/v1/identity/oidc" "$VAULT_CACERT"
+    bind_pipeline set https://gitlab.com "$VAULT_ADDR/v1/identity/oidc" "$VAULT_CACERT"
     # Vault's tokens have no id, so two from the same second would be one token.
     mint="sleep 1; $(vault_role main 5m 4711 main)"
     released gitlab 6

@@ -17,7 +17,7 @@ use crate::shared::failure::Result;
 use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, text, wide};
 use crate::shared::output::time::Moment;
-use crate::shared::output::{Out, Record, Source, view};
+use crate::shared::output::{Out, Record, Source, note, view};
 use crate::shared::watch::watch;
 use crate::shared::{rights, teams};
 
@@ -100,6 +100,12 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Ls { watch: false } => {
             let (items, source) = operators(&session.client).await?;
             global.out().list(&items, source)?;
+            let audience = items.iter().find_map(|item| item.terms.audience());
+            if let Some(audience) = audience.filter(|_| global.output.is_table()) {
+                note(&format!(
+                    "the ID tokens of pipelines need the audience {audience}"
+                ));
+            }
         }
         Verb::Describe { name } => certificates::show(global, &session.client, name).await?,
         Verb::Renew(renew) => {

@@ -19,7 +19,7 @@ pub use capacity::{ForgetOperator, Lockout, Places, places};
 pub use company::{CompanyIdentity, CompanySignIn, RestoreOperator, company_operator};
 pub use delegates::is_delegated;
 pub use owner::Owner;
-pub use pipeline::{PipelineIdentity, PipelineSignIn};
+pub use pipeline::{PipelineIdentity, PipelineSignIn, check_id_token_unused};
 pub use rules::last_admin_certificate;
 pub(crate) use rules::{active, admit, apply, is_last_admin};
 pub use terms::{ExpireOperator, Terms, expiring};

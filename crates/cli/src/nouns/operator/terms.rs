@@ -99,6 +99,7 @@ pub(super) fn facts(info: &OperatorInfo) -> Vec<(&'static str, String)> {
             .map(|(name, value)| format!("{name}={value}"));
         facts.push(("issuer", pipeline.issuer.clone()));
         facts.push(("claims", Vec::from_iter(claims).join("\n")));
+        facts.push(("audience", info.audience.clone()));
         facts.push(("token lifetime", span(pipeline.token_ttl_ms)));
     }
     facts
@@ -121,11 +122,17 @@ pub(super) struct TermsView {
 struct PipelineView {
     issuer: String,
     claims: BTreeMap<String, String>,
+    audience: String,
     ca: String,
     token_ttl_ms: u64,
 }
 
 impl TermsView {
+    /// The audience of the operator's pipeline, if it has one.
+    pub(super) fn audience(&self) -> Option<&str> {
+        Some(&self.pipeline.as_ref()?.audience)
+    }
+
     pub(super) fn of(info: &OperatorInfo) -> TermsView {
         TermsView {
             allow: info.allow.clone(),
@@ -134,6 +141,7 @@ impl TermsView {
             pipeline: info.pipeline.clone().map(|pipeline| PipelineView {
                 issuer: pipeline.issuer,
                 claims: pipeline.claims,
+                audience: info.audience.clone(),
                 ca: pipeline.ca,
                 token_ttl_ms: pipeline.token_ttl_ms,
             }),

@@ -1,6 +1,6 @@
 //! Handlers that list and add operators, identify the caller, and recover admin access.
 
-use palyra_pki::{PeerIdentity, Role as CertificateRole, TrustBundle};
+use palyra_pki::{PeerIdentity, Role as CertificateRole, TrustBundle, TrustDomain};
 use palyra_proto::access::v1 as wire;
 use palyra_state::access::{self, AddOperator, AddService, Operator, RecoverAdmin, Role, Terms};
 use palyra_state::identity::{self, CertificateKind};
@@ -52,7 +52,7 @@ impl Control {
             session: shown
                 .filter(access::Token::is_browser)
                 .map(|shown| crate::domains::identity::tokens::session_info((shown, now))),
-            operator: Some(operator_info(operator)),
+            operator: Some(operator_info(operator, self.trust_domain())),
             cluster_id: self.present_id().to_string(),
             certificate_not_after_ms: peer.not_after_ms,
             read: Some(read),
@@ -75,9 +75,10 @@ impl Control {
                     !teams.names().is_empty()
                 });
                 let is_active = it.status() == access::OperatorStatus::Active;
-                (is_active && (is_colleague || it.role() == Role::Admin)).then(|| operator_info(it))
+                (is_active && (is_colleague || it.role() == Role::Admin))
+                    .then(|| operator_info(it, self.trust_domain()))
             }
-            _ => Some(with_certificates(&view, it)),
+            _ => Some(with_certificates(&view, it, self.trust_domain())),
         };
         let operators = access::operators(&view).into_iter().filter_map(shown);
         Ok(wire::ListOperatorsResponse {
@@ -171,7 +172,7 @@ impl Control {
 
     pub(super) fn operator_named(&self, name: &str) -> Option<wire::OperatorInfo> {
         let record = self.replica().look(|state| access::operator(state, name));
-        record.map(operator_info)
+        record.map(|record| operator_info(record, self.trust_domain()))
     }
 
     /// Returns the recorded certificate chain of a new operator. A retried request signs a second certificate that is
@@ -261,7 +262,11 @@ pub(crate) fn stopped_info(one: &palyra_state::rights::StoppedRecord) -> wire::S
     }
 }
 
-fn with_certificates(view: &dyn palyra_state::Read, record: Operator) -> wire::OperatorInfo {
+fn with_certificates(
+    view: &dyn palyra_state::Read,
+    record: Operator,
+    domain: &TrustDomain,
+) -> wire::OperatorInfo {
     let certificates = identity::certificates_of(view, CertificateKind::Operator, &record.name);
     let certificates = certificates.iter().map(|certificate| wire::OperatorCertificate {
         fingerprint: certificate.fingerprint.to_string(),
@@ -272,11 +277,11 @@ fn with_certificates(view: &dyn palyra_state::Read, record: Operator) -> wire::O
     });
     wire::OperatorInfo {
         certificates: certificates.collect(),
-        ..operator_info(record)
+        ..operator_info(record, domain)
     }
 }
 
-pub(super) fn operator_info(operator: Operator) -> wire::OperatorInfo {
+pub(super) fn operator_info(operator: Operator, domain: &TrustDomain) -> wire::OperatorInfo {
     let (teams, work_only) = teams::parts(operator.restriction.as_ref());
     wire::OperatorInfo {
         teams,
@@ -290,6 +295,11 @@ pub(super) fn operator_info(operator: Operator) -> wire::OperatorInfo {
         created_at_ms: operator.created_at,
         created_by: operator.created_by,
         certificates: Vec::new(),
+        audience: if operator.pipeline.is_some() {
+            domain.audience()
+        } else {
+            String::new()
+        },
         pipeline: operator.pipeline.map(pipeline_info),
         company: operator.company.map(|person| wire::CompanyIdentity {
             issuer: person.issuer,

@@ -156,11 +156,11 @@ fn check_unused(state: &dyn Read, job: &VerifiedJob) -> Result<(), Error> {
     backup::check_open(state)?;
     let restored_at = backup::restoration(state).map(|restoration| restoration.at);
     if restored_at.is_some_and(|at| job.issued_at_ms < at.saturating_add(ISSUER_AHEAD_MS)) {
-        let cause = "the ID token was issued before the cluster's restore or in the minute after it, so the \
-                     cluster cannot know whether it was used";
+        let cause =
+            "it was issued before the cluster's restore or in the minute after it, so it may have been used";
         return Err(pipeline_refused(&job.operator, cause));
     }
-    access::check_id_token_unused(state, &job.operator, job.id_token)?;
+    access::check_id_token_unused(state, job.id_token)?;
     Ok(())
 }
 

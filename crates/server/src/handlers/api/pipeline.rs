@@ -188,14 +188,13 @@ fn trimmed(text: &str) -> &str {
 }
 
 fn unacceptable(operator: &str, cause: &anyhow::Error) -> Error {
-    let cause = format!("the ID token is not accepted, because {cause}");
-    pipeline_refused(operator, &cause.replace(char::is_control, " "))
+    pipeline_refused(operator, &cause.to_string().replace(char::is_control, " "))
 }
 
 /// The one refusal for an unknown operator, another issuer and a wrong signature.
 fn untrusted(operator: &str, issuer: &str) -> Error {
     let cause = format!(
-        "no operator of this name is bound to the issuer \"{}\", or that issuer did not sign the ID token",
+        "no operator of this name is bound to the issuer \"{}\", or that issuer did not sign it",
         job::shown(issuer)
     );
     pipeline_refused(operator, &cause)

@@ -10,6 +10,7 @@ use palyra_types::rights::{Object, Right};
 
 use super::{Token, active, is_token_key, tokens};
 use crate::ids::{Digest, Fingerprint};
+use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::tables::{ID_TOKENS, ID_TOKENS_OF, TOKENS, TOKENS_OF, Text};
@@ -108,6 +109,17 @@ pub struct PipelineSignIn {
     pub source: String,
 }
 
+/// Refuses an ID token that was exchanged before.
+///
+/// # Errors
+/// [`Code::IdTokenUsed`].
+pub fn check_id_token_unused(r: &dyn Read, id_token: Digest) -> Result<(), Reject> {
+    if ID_TOKENS.has(r, id_token) {
+        return Err(Reject::new(Code::IdTokenUsed, []));
+    }
+    Ok(())
+}
+
 pub(super) fn sign_in(txn: &mut Txn<'_>, command: &PipelineSignIn) -> Result<Reply, Reject> {
     crate::backup::check_open(txn)?;
     for text in [
@@ -171,9 +183,7 @@ pub(super) fn sign_in(txn: &mut Txn<'_>, command: &PipelineSignIn) -> Result<Rep
 
 /// Records the ID token as used, and forgets the operator's earlier ones that have expired.
 fn use_id_token(txn: &mut Txn<'_>, owner: &str, command: &PipelineSignIn) -> Result<(), Reject> {
-    if ID_TOKENS.has(txn, command.id_token) {
-        return Err(Reject::new(Code::IdTokenUsed, []));
-    }
+    check_id_token_unused(txn, command.id_token)?;
     if command.id_token_valid_for_ms > limits::ID_TOKEN_VALIDITY_MAX {
         let cause = format_args!(
             "it is valid for more than {}",

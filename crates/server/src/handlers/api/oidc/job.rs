@@ -7,14 +7,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use palyra_control::VerifiedJob;
 use palyra_control::convert::millis;
-use palyra_state::Digest;
 use palyra_state::access::PipelineIdentity;
+use palyra_state::{Digest, limits};
 use serde_json::Value;
 
 use super::id_token::{self, LEEWAY};
 
 /// The longest time for which the cluster remembers a used ID token.
-const REMEMBERED_MAX: Duration = Duration::from_secs(24 * 3_600);
+const REMEMBERED_MAX: Duration = Duration::from_millis(limits::ID_TOKEN_VALIDITY_MAX);
 /// A used ID token is remembered this much longer than this replica accepts it, for replicas with a slower clock.
 const CLOCK_MARGIN: Duration = Duration::from_secs(300);
 /// The most bytes of a claim that an error or the journal shows.
