@@ -102,6 +102,10 @@ fn job_signs_in_once_and_the_journal_has_its_repository_and_commit() {
     signed_in.exits(0, "hub-ci");
     assert!(!signed_in.has("palyra_") && !signed_in.has("eyJ"), "{signed_in}");
     site.job("palyra bundle ls; palyra whoami").exits(0, "pipeline-");
+    site.lab.sh("ssh-keygen -q -t ed25519 -N '' -f key").ok();
+    site.lab
+        .ok("bundle pack $REPO/cluster/example/shop --key key --out shop.bundle");
+    site.job("palyra bundle push shop.bundle").ok();
     site.job("palyra pairing ticket --name other").exits(3, "");
     site.job("palyra logout").exits(0, "logged out");
 

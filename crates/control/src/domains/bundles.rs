@@ -191,7 +191,7 @@ impl Control {
     /// Reads and checks a head that the caller has uploaded.
     async fn read_head(&self, caller: &Caller, digest: &str) -> Result<Content, Error> {
         let (holder, digest): (Holder, _) = Control::parse_blob(caller, digest, None)?;
-        if self.may_read(caller, &holder, digest).await?.size > HEAD_MAX {
+        if self.own_upload(caller, &holder, digest).await?.size > HEAD_MAX {
             let cause = format!("it has more than {HEAD_MAX} bytes, so it is not the head of a bundle");
             return Err(Error::invalid("head", cause, "use `palyra bundle push FILE`"));
         }

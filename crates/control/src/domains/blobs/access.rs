@@ -27,10 +27,9 @@ pub(super) fn normalised(text: &str) -> String {
     text.strip_prefix("sha256:").unwrap_or(&text).to_owned()
 }
 
-/// Whether the caller made the reference and acts with at least the operator role.
+/// Whether the caller made the reference.
 fn owns(view: &dyn Read, caller: &Caller, reference: &blobs::Reference) -> bool {
-    !is_viewer(caller)
-        && Principal::of(view, &caller.actor()).is_some_and(|who| reference.is_owned_by(view, &who))
+    Principal::of(view, &caller.actor()).is_some_and(|who| reference.is_owned_by(view, &who))
 }
 
 /// Whether the caller is a node that is executing the holder.
@@ -89,9 +88,24 @@ impl Control {
         Ok(blob)
     }
 
+    /// Returns a blob that the caller has uploaded, for the replica's own use. Unlike a download, that does not need
+    /// the right `results`. The read is linearizable.
+    pub(crate) async fn own_upload(
+        &self,
+        caller: &Caller,
+        holder: &Holder,
+        digest: Digest,
+    ) -> Result<Blob, Error> {
+        let (view, _) = self.read(None).await?;
+        let is_own =
+            blobs::reference(&view, holder, digest).is_some_and(|upload| owns(&view, caller, &upload));
+        let blob = blobs::blob(&view, digest).filter(|_| is_own);
+        Ok(blob.ok_or_else(|| Reject::new(Code::NoSuchBlob, [&digest]))?)
+    }
+
     fn can_read(&self, view: &dyn Read, caller: &Caller, holder: &Holder, digest: Digest) -> bool {
         blobs::reference(view, holder, digest).is_some_and(|reference| match holder {
-            Holder::Upload(_) => owns(view, caller, &reference),
+            Holder::Upload(_) => !is_viewer(caller) && owns(view, caller, &reference),
             Holder::Bundle(label) => {
                 let is_shown = label
                     .split_once('@')
