@@ -53,7 +53,7 @@ other_digest_is_refused() {
 # The signer runs on till-3. Its key is replaced with one that the machines trust.
 start_signer() {
     cp "$source"/cluster/example/pipelines/release-signer.* share/
-    on till-3 "useradd runner; cd /share; $(pipeline_block 'groupadd')"
+    says '' on till-3 "useradd runner; cd /share; $(pipeline_block 'groupadd')"
     on till-3 'cat >/etc/release-signer/key' <old-key
     cp old-key.pub share/release-key.pub
     says 'BEGIN SSH SIGNATURE' on till-3 'echo text | SSH_AUTH_SOCK=/run/release-signer.sock \
@@ -142,7 +142,7 @@ pipelines() {
     mock=https://127.0.0.1:$(head -n 1 logs/issuer.out)
     says '' eval "$(pipeline_block 'palyra ca export')"
     audience=spiffe://$(sed -n 's/^trust_domain *= *"\(.*\)"/\1/p' r1/palyrad.toml)
-    api=$(palyra cluster status -o json | jq -r '[.replicas[].http_addr] | join(",")')
+    api=$(palyra console --print 2>/dev/null | grep -o 'https://[^/]*')
     start_signer
     mkdir repository
     cp -r "$source/cluster/example/pipelines/web" palyra-ca.pem share/release-key.pub repository/
