@@ -87,12 +87,15 @@ gitlab_refusals() {
 }
 
 pipeline_at_gitlab() {
-    local mint
+    local mint command
     bind_pipeline set https://gitlab.com "$mock/gitlab" issuer.crt
     mint=$(mock_token sha=c0ffee3)
     released gitlab 3
     gitlab_refusals 4 "$(mock_token ref_path=refs/heads/topic)" "$(mock_token project_id=4712)" "$(mock_token age=400)"
     other_digest_is_refused gitlab 5
+    command=$(pipeline_block /v1/login/oidc)
+    PALYRA_ID_TOKEN=$(bash -c "$mint" - "$audience") no_proxy='*' \
+        says '"secret":"palyra_' bash -c "${command/https:\/\/r1.example:7440/$api}"
 }
 
 # vault_role NAME TTL PROJECT BRANCH: Vault issues ID tokens with GitLab's claims. Prints the command that gets one.
@@ -126,7 +129,7 @@ pipeline_at_vault() {
     released gitlab 6
     gitlab_refusals 7 "$(vault_role topic 5m 4711 topic)" "$(vault_role other 5m 4712 main)" "echo $expired"
     stop vault
-    echo "the workflow for GitLab also ran with ID tokens from $("$vault" version | cut -d ' ' -f 1,2)"
+    echo "the workflow for GitLab also ran with ID tokens from $("$vault" version | cut -d , -f 1)"
 }
 
 pipelines() {
