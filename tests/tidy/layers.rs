@@ -229,8 +229,11 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("rusqlite", &["palyra-search"]),
     ("croner", &["palyra-calendar"]),
     ("bincode", &["palyra-replica"]),
-    // The bench creates certificates for etcd, and the server's tests create them for mocks of outside systems.
-    ("rcgen", &["palyra-pki", "palyra-bench", "palyra-server"]),
+    // The bench creates certificates for etcd, and the tests create them for mocks of outside systems.
+    (
+        "rcgen",
+        &["palyra-pki", "palyra-bench", "palyra-server", "palyra-tests"],
+    ),
     ("cedar-policy", &["palyra-policy"]),
     ("opaque-ke", &["palyra-pki"]),
     ("axum", &["palyra-server", "palyra-cli"]),

@@ -17,8 +17,9 @@ bind_pipeline() {
 # workflow github|gitlab NUMBER [JOB...]: runs the jobs for the commit c0ffeeNUMBER.
 workflow() {
     PALYRA_ENDPOINTS=$api PALYRA_AUDIENCE=$audience SIGNER_SOCKET=$signer SSL_CERT_FILE=$run/issuer.crt \
-        ACTIONS_ID_TOKEN_REQUEST_URL="$mock/github/token?sha=c0ffee$2${claims:-}" ACTIONS_ID_TOKEN_REQUEST_TOKEN=runner \
-        ID_TOKEN_COMMAND=${mint:-} python3 "$source/tests/suites/week/workflow.py" \
+        ACTIONS_ID_TOKEN_REQUEST_URL="$mock/github/token?sha=c0ffee$2${claims:-}" \
+        ACTIONS_ID_TOKEN_REQUEST_TOKEN=runner ID_TOKEN_COMMAND=${mint:-} \
+        python3 "$source/tests/suites/week/workflow.py" \
         "$source/cluster/example/pipelines/$1.yml" repository "$2" "c0ffee$2" "${@:3}"
 }
 # mock_token PARAMETERS: prints a command that prints an ID token of GitLab for the audience in $1.
@@ -100,16 +101,17 @@ pipeline_at_gitlab() {
 
 # vault_role NAME TTL PROJECT BRANCH: Vault issues ID tokens with GitLab's claims. Prints the command that gets one.
 vault_role() {
-    "$vault" write "identity/oidc/role/$1" key=ci ttl="$2" client_id="$audience" template="$(printf \
-        '{"project_id":"%s","project_path":"acme/web","ref_path":"refs/heads/%s","ref_protected":"true","sha":"c0ffee6"}' \
-        "$3" "$4")" >/dev/null
+    jq -nc --arg id "$3" --arg ref "refs/heads/$4" \
+        '{project_id: $id, project_path: "acme/web", ref_path: $ref, ref_protected: "true", sha: "c0ffee6"}' |
+        "$vault" write "identity/oidc/role/$1" key=ci ttl="$2" client_id="$audience" template=- >/dev/null
     echo "VAULT_TOKEN=$job_token '$vault' read -field=token identity/oidc/token/$1"
 }
 
 # A real provider: the identity tokens of HashiCorp Vault.
 pipeline_at_vault() {
     local vault job_token mint expired port
-    vault=$(conda_tool vault vault) || { echo "skipped: week: pipelines with a real provider: vault is missing"; return; }
+    vault=$(conda_tool vault vault) ||
+        { echo "skipped: week: pipelines with a real provider: vault is missing"; return; }
     port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
     local -x VAULT_ADDR=https://127.0.0.1:$port VAULT_CACERT=$run/vault/vault-ca.pem VAULT_TOKEN=root
     mkdir -p vault
