@@ -178,7 +178,7 @@ fn team_applies_and_compares_only_its_own_objects() {
         for verb in ["diff", "apply"] {
             let refused = site.run(format!("--context kim {verb} -f other.toml"));
             assert!(
-                ![0, 14].contains(&refused.code) && !refused.has("1h"),
+                ![0, 14].contains(&refused.code) && !refused.has("unknown key") && !refused.has("1h"),
                 "{refused}"
             );
         }
