@@ -24,6 +24,9 @@ use palyra_proto::history::v1::{GetHistoryRequest, GetHistoryResponse};
 use palyra_proto::mcp::v1::{CallMcpRequest, CallMcpResponse};
 use palyra_proto::notify::v1 as receivers;
 use palyra_proto::{journal::v1 as journal, memory::v1 as items, model::v1 as model};
+use palyra_state::Read;
+use palyra_state::policy::Principal;
+use palyra_state::rights::Kind;
 
 use self::memory::recall;
 use self::models::budgets;
@@ -31,7 +34,9 @@ use self::notify::calls as notifications;
 use self::notify::deliver::transport::ReceiverTransport;
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::error::Error;
+use crate::components::evaluator::Evaluator;
 use crate::control::Control;
+use crate::domains::work::policy::enforce::judge_schedule;
 
 /// Handles one message of the Model Context Protocol. The server provides it, because its tools use the table of calls.
 pub type McpServer =
@@ -149,5 +154,27 @@ impl Control {
         let replica = self.replica().clone();
         let index = self.handle().local::<search::Index>();
         let _ = index.set(Box::new(move |search| searcher(replica.clone(), search)));
+    }
+}
+
+/// The principal whom the access policy denies a schedule's work, and the reason. `who` defaults to its owner.
+pub(crate) fn schedule_denial(
+    view: &dyn Read,
+    evaluator: &Evaluator,
+    name: &str,
+    who: Option<&Principal>,
+) -> Option<(Principal, String)> {
+    let schedule = palyra_state::schedules::schedule(view, name)?;
+    let who = who.cloned().or_else(|| Principal::of(view, &schedule.actor()))?;
+    let decision = judge_schedule(schedule, view, evaluator, who.clone())?;
+    (!decision.allowed).then_some((who, decision.reason))
+}
+
+/// The reason why a schedule or a receiver is paused. It is empty if the record is active.
+pub(crate) fn pause_reason(view: &dyn Read, kind: Kind, name: &str) -> Option<String> {
+    match kind {
+        Kind::Schedule => Some(palyra_state::schedules::schedule(view, name)?.paused),
+        Kind::Receiver => Some(palyra_state::notify::receiver(view, name)?.paused),
+        _ => None,
     }
 }

@@ -67,6 +67,10 @@ pub(crate) fn check_objects(objects: Objects<'_>, command: &crate::Command) -> R
             }
             _ => Ok(()),
         },
+        // A viewer may delete their own notes, but a list without `memory` only reads.
+        crate::Command::Memory(memory::Command {
+            action: Some(memory::Action::Forget(_)),
+        }) => objects.need(crate::rights::permissions::MEMORY),
         _ => Ok(()),
     }
 }

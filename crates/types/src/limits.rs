@@ -171,6 +171,8 @@ pub const TOKENS: usize = 100;
 pub const ALLOW_LIST_BYTES: usize = DETAIL_VALUE;
 /// The rights that a token uses are recorded only if it lives longer than this, which is the default lifetime.
 pub const BRIEF_TOKEN_TTL: u64 = HOUR;
+/// The most former owners that a transferred record remembers. It keeps the first ones, which include its author.
+pub const FORMER_OWNERS: usize = 16;
 /// How far ahead an operator's expiry may be.
 pub const OPERATOR_EXPIRY_MAX: u64 = 3_660 * DAY;
 /// How long before an operator's expiry the cluster warns.

@@ -89,7 +89,7 @@ impl Right {
 pub mod areas {
     /// Removing operators, their rate limits, other operators' tokens, and the machines of teams.
     pub const ACCESS: &str = "access";
-    /// Saving backups, and removing their schedule.
+    /// Saving backups.
     pub const BACKUPS: &str = "backups";
     /// Replicas, certificate authorities, keys, quotas and retention.
     pub const CLUSTER: &str = "cluster";

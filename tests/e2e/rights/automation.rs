@@ -152,3 +152,41 @@ fn operator_expires_after_a_warning_and_the_last_admin_cannot() {
     lab.run("journal --action access.operator_removed")
         .exits(0, "kim*expired");
 }
+
+#[test]
+fn thief_cannot_hide_a_record_by_handing_it_on() {
+    let site = Site::new(1);
+    site.ok("operator add automation --role admin --service");
+    site.ok("operator add second --role admin --service");
+    add_operator(&site, "mallory", "--role admin");
+    site.ok("--context mallory schedule create backdoor --every 1h --node n1 --capability echo");
+    site.ok("--context mallory operator transfer mallory --to automation");
+    site.ok("operator transfer automation --to second");
+    site.run("operator remove mallory --changed-since 10m")
+        .exits(0, "paused*backdoor");
+}
+
+#[test]
+fn transfer_gives_work_neither_a_machine_nor_an_approver_that_its_author_lacked() {
+    let site = Site::with_app(2, &["1"]);
+    site.ok("operator add automation --role admin --service");
+    add_operator(&site, "leo", "--role operator");
+    site.set_policy(
+        r#"permit (principal in Role::"admin", action, resource);
+           permit (principal, action, resource) when { resource.name == "n1" };"#,
+    );
+    site.ok("--context leo deployment set app --bundle app@1 --all --set greeting=leo --yes --no-wait");
+    for option in ["--dry-run", "--yes"] {
+        site.run(format!("operator remove leo --transfer-to automation {option}"))
+            .exits(7, "E3202*leo on n2");
+    }
+    site.ok("policy rm --yes");
+
+    site.ok("approval policy set --four-eyes on");
+    add_operator(&site, "bob", "--role admin");
+    site.ok("--context bob schedule create sums --every 1h --tool csv-sum");
+    site.ok("--context bob operator transfer bob --to automation");
+    let allow = format!("approval decide {} --allow --yes", site.ok("approval ls -o name"));
+    site.run(format!("--context bob {allow}")).exits(3, "E0913");
+    site.ok(allow);
+}

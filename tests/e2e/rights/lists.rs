@@ -72,6 +72,12 @@ fn token_of_the_exporters_guide_can_do_nothing_else() {
     // It finds only the machines that have its port.
     assert_eq!(prometheus.run(&site, "node ls -o name").ok(), "");
     prometheus.run(&site, "can-i connect metrics").exits(0, "allowed");
+    prometheus.run(&site, "whoami").exits(0, "role*operator");
+    let status = prometheus.run(&site, "cluster status");
+    assert!(
+        status.has("lacks the right read") && !status.has("nodes online"),
+        "{status}"
+    );
     prometheus.run(&site, "can-i connect ssh").exits(3, "E3200");
 }
 

@@ -118,7 +118,7 @@ impl Create {
             features::require(client, Feature::SharedOwnership, "--shared-ownership").await?;
         }
         rights::require(client, self.rights.is_given(), "--allow").await?;
-        self.rights.warn_without_read();
+        self.rights.warn();
         teams::require(client, self.restriction.is_given()).await
     }
 }

@@ -24,14 +24,23 @@ impl Allow {
         !self.allow.is_empty()
     }
 
-    /// Warns if the list can start work but not follow it. A command would then fail after its work has started.
-    pub(crate) fn warn_without_read(&self) {
+    /// Warns if the list can start work but not follow it, or starts work under the role admin.
+    pub(crate) fn warn(&self) {
         let Ok(Some(list)) = AllowList::parse(&self.allow) else {
             return;
         };
         let has = |right| list.allows(right, Object::Any);
         if !has(Right::Read) && [Right::Jobs, Right::Deploy, Right::Push].into_iter().any(has) {
             note("warning: without the right read, palyra cannot wait for work or show its result");
+        }
+        if has(Right::Configure)
+            && [Right::Jobs, Right::Runs, Right::Deploy, Right::Connect]
+                .into_iter()
+                .any(has)
+        {
+            note(
+                "warning: configure needs the role admin, so an access policy judges the other rights as an admin's",
+            );
         }
     }
 }

@@ -19,7 +19,7 @@ mod transfer;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-pub use decide::{Rights, TRUSTED_LABELS, check_connect_option, decide, may, require, role_for};
+pub use decide::{Rights, TRUSTED_LABELS, check_connect_option, decide, may, require};
 pub use kinds::Kind;
 pub(crate) use kinds::open;
 pub use objects::require_objects;
@@ -69,6 +69,9 @@ pub struct Origin {
     /// When the record was transferred; 0 if it was not.
     #[prost(uint64, tag = "7")]
     pub handed_at: u64,
+    /// The operators who owned the record before, from the first. At most `limits::FORMER_OWNERS`.
+    #[prost(string, repeated, tag = "8")]
+    pub former_owners: Vec<String>,
 }
 
 /// The records that a removal, demotion or revocation has stopped.

@@ -22,9 +22,8 @@ pub(crate) struct Remove {
     /// Hand their deployments, schedules, receivers, exports and enrolment keys to this operator. Default: they stop
     #[arg(long, value_name = "NAME", value_parser = parse_owner)]
     transfer_to: Option<String>,
-    /// Stop what was changed since this time, such as 3h, yesterday or 14:30, and transfer only the rest
+    /// Stop what they have changed or handed to others since this time, such as 3h or 14:30
     #[arg(long, visible_alias = "changed-after", value_name = "TIME", value_parser = parse_moment)]
-    #[arg(requires = "transfer_to")]
     changed_since: Option<Moment>,
     /// Show what would stop and what would be transferred, each with its last change, and change nothing
     #[arg(long)]
@@ -54,6 +53,7 @@ fn warn(warnings: &[String]) {
 impl Remove {
     pub(super) async fn run(self, global: &Global, client: &Client) -> Result {
         rights::require(client, self.transfer_to.is_some(), "--transfer-to").await?;
+        rights::require(client, self.changed_since.is_some(), "--changed-since").await?;
         let preview = PreviewRemovalRequest {
             name: self.name.clone(),
             transfer_to: self.transfer_to.clone().unwrap_or_default(),
@@ -65,7 +65,7 @@ impl Remove {
             announce_deletion(client, &self.name, true).await?;
             return self.print(global, &answer);
         }
-        if self.transfer_to.is_some() {
+        if self.transfer_to.is_some() || self.changed_since.is_some() {
             // A failed preview does not stop the removal, which may be a retry, and reports its own failure.
             warn(
                 &client

@@ -41,7 +41,7 @@ impl Terms {
     /// Refuses the options that an older replica would ignore.
     pub(super) async fn require(&self, client: &Client) -> Result {
         rights::require(client, self.rights.is_given(), "--allow").await?;
-        self.rights.warn_without_read();
+        self.rights.warn();
         rights::require(client, self.expires.is_some(), "--expires").await?;
         rights::require(client, self.issuer.is_some(), "--issuer").await
     }

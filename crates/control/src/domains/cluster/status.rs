@@ -11,6 +11,7 @@ use palyra_proto::cluster::v1 as wire;
 use palyra_state::cluster::{self, Replica as Record, ReplicaStatus};
 use palyra_state::{Read, access, approvals, dispatch, identity, nodes, pairing};
 
+use crate::base::caller::Access;
 use crate::base::caller::Caller;
 use crate::base::convert::millis;
 use crate::base::error::Error;
@@ -47,11 +48,15 @@ pub(crate) fn is_voter(replica: &&wire::ReplicaStatus) -> bool {
     replica.status == ReplicaStatus::Voter.as_str()
 }
 
+/// The only warning for a credential without the right `read`, which must not take a short status for a good one.
+const WITHOUT_READ: &str = "E3200: this credential lacks the right read, so the fleet and all warnings are left out; \
+                            use another one";
+
 impl Control {
     /// Returns the cluster status as this replica sees it. Needs no quorum, but is unavailable before bootstrap.
     pub async fn cluster_status(
         &self,
-        _peer: &PeerIdentity,
+        peer: &PeerIdentity,
         _request: wire::StatusRequest,
     ) -> Result<wire::StatusResponse, Error> {
         let view = self.replica().view();
@@ -119,10 +124,23 @@ impl Control {
             backups: Some(backups),
             replicas,
         };
+        if self.lacks_read(peer) {
+            // Every client needs the replicas' addresses and the feature level.
+            return Ok(wire::StatusResponse {
+                fleet: None,
+                work: None,
+                ..for_teams(response, vec![WITHOUT_READ.to_owned()])
+            });
+        }
         Ok(match of_teams {
             Some(warnings) => for_teams(response, warnings),
             None => response,
         })
+    }
+
+    fn lacks_read(&self, peer: &PeerIdentity) -> bool {
+        let decided = self.authorise(peer, Access::view(palyra_state::rights::permissions::READ));
+        matches!(decided, Err(Error::Rejected(reject)) if reject.kind() == palyra_state::Code::RightMissing)
     }
 
     /// The warnings about the replicas themselves.

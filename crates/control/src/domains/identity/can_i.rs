@@ -7,7 +7,7 @@ use palyra_proto::access::v1 as wire;
 use palyra_state::names::{BUNDLE_CAPABILITIES, INSTALL};
 use palyra_state::policy::Resource;
 use palyra_state::rights::permissions::DEPLOY;
-use palyra_state::rights::{self, Permission, Right, Rights, TRUSTED_LABELS};
+use palyra_state::rights::{Permission, Right, Rights, TRUSTED_LABELS};
 use palyra_state::rollouts::Selection;
 use palyra_state::{
     Actor, Code, Fingerprint, Id, Read, Reject, access, approvals, backup, bundles, ports, teams,
@@ -274,7 +274,7 @@ impl Inquiry<'_> {
         match first_denial {
             Some((node, reason)) if allowed == 0 => Err(self.denial(usage, &node, &reason)),
             Some(_) => Ok(format!(
-                "the access policy allows it on {allowed} of {} machines",
+                "only on {allowed} of {} machines; the access policy refuses work and revisions that reach the others",
                 machines.len()
             )),
             None if allowed == 0 => {

@@ -4,7 +4,8 @@ use palyra_proto::access::v1 as wire;
 use palyra_state::access::{self, OperatorStatus, RemoveOperator, TransferAutomation};
 use palyra_state::policy::Principal;
 use palyra_state::rights::{Kind, Rights, Stopped, StoppedRecord, Transfer};
-use palyra_state::{Command, Feature, Fingerprint, Id, Read, Reply, rollouts, schedules};
+use palyra_state::rollouts::{self, Rollout, TargetState};
+use palyra_state::{Code, Command, Feature, Fingerprint, Id, Read, Reject, Reply, bundles};
 
 use super::access::stopped_info;
 use crate::base::caller::Caller;
@@ -13,27 +14,20 @@ use crate::base::limits::ENFORCE_WAIT;
 use crate::base::selector::name_of;
 use crate::components::evaluator::Evaluator;
 use crate::control::Control;
-use crate::domains::work::policy::enforce::judge_schedule;
-use crate::domains::work::rollouts::rights::denial_of_continuation;
+use crate::domains::work::rollouts::rights::{decide, denial_of_continuation};
+use crate::domains::work::rollouts::selection::selected;
+use crate::extras;
 
 /// The maximum number of warnings about the access policy.
 const WARNINGS: usize = 10;
 
-fn removal(name: &str, reason: String, to: &str, changed_since: u64) -> Result<RemoveOperator, Error> {
+fn removal(name: &str, reason: String, to: &str, changed_since: u64) -> RemoveOperator {
     let to = name_of(to);
-    if to.is_empty() && changed_since != 0 {
-        let next = "add --transfer-to NAME; without it, everything stops";
-        return Err(Error::invalid(
-            "changed_since_ms",
-            "it has no effect without a transfer",
-            next,
-        ));
-    }
-    Ok(RemoveOperator {
+    RemoveOperator {
         name: name.to_owned(),
         reason,
-        transfer: (!to.is_empty()).then_some(Transfer { to, changed_since }),
-    })
+        transfer: (!to.is_empty() || changed_since != 0).then_some(Transfer { to, changed_since }),
+    }
 }
 
 fn outcome_of(reply: Reply) -> Stopped {
@@ -67,7 +61,9 @@ impl Control {
             request.reason,
             &request.transfer_to,
             request.changed_since_ms,
-        )?;
+        );
+        self.check_authors(caller, command.clone().into(), &request.transfer_to)
+            .await?;
         let written = self.propose(request_id, caller.actor(), command).await?;
         // Do not wait when operators remove themselves: this call uses one of the connections to be closed.
         if !matches!(caller, Caller::Operator { name: own, .. } if own == name) {
@@ -93,10 +89,12 @@ impl Control {
         request: wire::PreviewRemovalRequest,
     ) -> Result<wire::RemoveOperatorResponse, Error> {
         let since = request.changed_since_ms;
-        let command = removal(&request.name, String::new(), &request.transfer_to, since)?;
+        let command = removal(&request.name, String::new(), &request.transfer_to, since);
         let to = command.transfer.clone().unwrap_or_default().to;
+        self.check_authors(caller, command.clone().into(), &to).await?;
         let outcome = self.preview_outcome(caller, command.into()).await?;
         let mut warnings = added_since(&self.replica().view(), &request.name, since);
+        warnings.extend(pushed_since(&self.replica().view(), &request.name, since));
         warnings.extend(ending_tokens(
             &self.replica().view(),
             &request.name,
@@ -124,6 +122,7 @@ impl Control {
                 changed_since: 0,
             },
         };
+        self.check_authors(caller, command.clone().into(), &to).await?;
         let mut response = wire::TransferAutomationResponse::default();
         let outcome = if request.dry_run {
             let outcome = self.preview_outcome(caller, command.into()).await?;
@@ -137,6 +136,26 @@ impl Control {
         response.transferred = transferred_info(&outcome);
         response.transferred_count = outcome.transferred_count;
         Ok(response)
+    }
+
+    /// Refuses a transfer to `owner` that would bring work to a machine on which the policy denies its author.
+    async fn check_authors(&self, caller: &Caller, command: Command, owner: &str) -> Result<(), Error> {
+        let owner = name_of(owner);
+        if owner.is_empty() {
+            return Ok(());
+        }
+        // The command reports its own refusal, or is the retry of one that has succeeded.
+        let records = match self.preview_outcome(caller, command).await {
+            Ok(outcome) => outcome.transferred,
+            Err(Error::Rejected(_)) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        let checked = self.evaluate(move |view, evaluator| {
+            let owner = Rights::of(view, &owner, Fingerprint::ZERO).principal(view);
+            let mut judged = records.iter().filter(|_| evaluator.in_force());
+            judged.try_for_each(|record| check_author(view, evaluator, &owner, record))
+        });
+        Ok(checked.await?)
     }
 
     async fn preview_outcome(&self, caller: &Caller, command: Command) -> Result<Stopped, Error> {
@@ -164,7 +183,7 @@ impl Control {
         }
     }
 
-    /// Warns if the new owner expires, and of the records that the access policy would deny to them.
+    /// Warns if the new owner expires, and of the records that are paused or that the policy denies to them.
     async fn owner_warnings(&self, owner: String, records: Vec<StoppedRecord>) -> Vec<String> {
         if records.is_empty() {
             return Vec::new();
@@ -177,7 +196,9 @@ impl Control {
             let owner = rights.principal(view);
             let judged = records.iter().filter(|_| evaluator.in_force());
             let denials = judged.filter_map(|record| policy_warning(view, evaluator, &owner, record));
-            expiry.into_iter().chain(denials.take(WARNINGS)).collect()
+            let pauses = records.iter().filter_map(|record| pause_warning(view, record));
+            let of_records = denials.take(WARNINGS).chain(pauses.take(WARNINGS));
+            expiry.into_iter().chain(of_records).collect()
         });
         warnings.await
     }
@@ -196,10 +217,8 @@ fn policy_warning(
             (format!("rollout {}", rollout.name), decision.reason())
         }
         Kind::Schedule => {
-            let schedule = schedules::schedule(view, &record.id)?;
-            let denial = judge_schedule(schedule, view, evaluator, owner.clone())
-                .filter(|decision| !decision.allowed)?;
-            (format!("schedule {}", record.id), denial.reason)
+            let (_, reason) = extras::schedule_denial(view, evaluator, &record.id, Some(owner))?;
+            (format!("schedule {}", record.id), reason)
         }
         _ => return None,
     };
@@ -220,7 +239,7 @@ fn added_since(view: &dyn Read, name: &str, since: u64) -> Vec<String> {
         let added = &operator.name;
         format!(
             "{name} has added the operator {added} since then, who stays; to remove them: \
-             palyra operator remove {added}"
+             palyra operator remove {added} --changed-since TIME"
         )
     };
     added.iter().map(warning).collect()
@@ -235,6 +254,80 @@ fn ending_tokens(view: &dyn Read, name: &str, now: u64) -> Option<String> {
         format!(
             "the programs that use these tokens of {name} need new ones: {}",
             names.join(", ")
+        )
+    })
+}
+
+/// Refuses a record that the policy denies to its present owner on a machine where it allows the new one.
+fn check_author(
+    view: &dyn Read,
+    evaluator: &Evaluator,
+    owner: &Principal,
+    record: &StoppedRecord,
+) -> Result<(), Reject> {
+    let refusal = |what: String, author: &Principal, place: &str| {
+        let cause = format!(
+            "the access policy denies its author {author} {place}, so check it and set it again yourself first"
+        );
+        Err(Reject::new(Code::TransferRefused, [&what, owner, &cause]))
+    };
+    if let Some(rollout) = rollout_of(view, record) {
+        let denial_for =
+            |who, id| decide(view, evaluator, &rollout, who, id).filter(|(_, decision)| !decision.allowed);
+        for (id, _) in selected(view, &rollouts::selection(view, rollout.id)) {
+            let has_it = rollouts::target(view, rollout.id, id)
+                .is_some_and(|target| target.state() == TargetState::Succeeded);
+            if !has_it
+                && let Some((node, _)) = denial_for(&rollout.owner, id)
+                && denial_for(owner, id).is_none()
+            {
+                return refusal(
+                    format!("rollout {}", rollout.name),
+                    &rollout.owner,
+                    &format!("on {}", node.name),
+                );
+            }
+        }
+    } else if record.kind() == Kind::Schedule
+        && let Some((author, _)) = extras::schedule_denial(view, evaluator, &record.id, None)
+        && extras::schedule_denial(view, evaluator, &record.id, Some(owner)).is_none()
+    {
+        return refusal(format!("schedule {}", record.id), &author, "its work");
+    }
+    Ok(())
+}
+
+fn rollout_of(view: &dyn Read, record: &StoppedRecord) -> Option<Rollout> {
+    let id = Id::parse(&record.id).filter(|_| record.kind() == Kind::Rollout)?;
+    rollouts::rollout(view, id)
+}
+
+/// Warns of a transferred record that is paused. A thief may have paused it.
+fn pause_warning(view: &dyn Read, record: &StoppedRecord) -> Option<String> {
+    let (what, reason) = match record.kind() {
+        Kind::Rollout => {
+            let rollout =
+                rollout_of(view, record).filter(|rollout| rollout.state() == rollouts::State::Paused)?;
+            (format!("rollout {}", rollout.name), rollout.reason)
+        }
+        kind => (
+            format!("{} {}", kind.as_str(), record.id),
+            extras::pause_reason(view, kind, &record.id)?,
+        ),
+    };
+    (!reason.is_empty()).then(|| format!("the {what} is paused ({reason}), and stays so until you resume it"))
+}
+
+/// Warns of the versions of bundles that somebody has pushed since a time. Removing that person does not remove them.
+fn pushed_since(view: &dyn Read, name: &str, since: u64) -> Option<String> {
+    let names = bundles::names(view).into_iter().filter(|_| since != 0);
+    let versions = names.flat_map(|bundle| bundles::versions(view, &bundle));
+    let recent = versions.filter(|version| version.pushed_by == name && version.pushed_at >= since);
+    let labels = Vec::from_iter(recent.map(|version| version.content.label()));
+    (!labels.is_empty()).then(|| {
+        format!(
+            "{name} has pushed {} since then; to remove a version: palyra bundle rm NAME@VERSION",
+            labels.join(", ")
         )
     })
 }

@@ -99,15 +99,7 @@ impl Control {
         let (secret, key) = generate(TokenKind::Api);
         let allow = parse_list(&request.allow)?;
         let restriction = teams::restriction(&request.teams, request.work_only)?;
-        let default_role = match &allow {
-            Some(list) if restriction.is_some() => list.role(),
-            Some(list) => {
-                let lowest = self.replica().look(|state| rights::role_for(state, list));
-                // If the caller's role is too low, apply names the right that they lack.
-                lowest.min(operator_of(caller)?.1).max(list.role())
-            }
-            None => Role::Viewer,
-        };
+        let default_role = allow.as_ref().map_or(Role::Viewer, rights::AllowList::role);
         let lists_connect = allow
             .as_ref()
             .is_some_and(|list| list.allows(Right::Connect, Object::Any));

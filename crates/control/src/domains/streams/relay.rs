@@ -109,7 +109,12 @@ impl Watch {
     async fn reason_to_cut(&mut self) -> Option<&'static str> {
         match self.check().await {
             Err(Error::Stale { .. } | Error::NotServing { .. }) => Some("stale"),
-            Err(Error::Rejected(it)) if matches!(it.kind(), Code::RoleTooLow | Code::ConnectNeedsAdmin) => {
+            Err(Error::Rejected(it))
+                if matches!(
+                    it.kind(),
+                    Code::RoleTooLow | Code::ConnectNeedsAdmin | Code::RightMissing
+                ) =>
+            {
                 Some("role")
             }
             Err(Error::Rejected(reject)) if reject.kind() == Code::ConnectNeedsApproval => Some("approval"),

@@ -64,6 +64,7 @@ pub(super) fn decide(txn: &mut Txn<'_>, found: Approval, command: &Decide) -> Re
         return Ok(());
     }
     decide::check_four_eyes(txn, &found)?;
+    check_not_transferred_by_actor(txn, &found)?;
     if command.scope() != Scope::Once {
         return Err(check::invalid(
             "the scope",
@@ -132,5 +133,24 @@ pub(crate) fn grant_for_schedule(
     };
     put_grant(txn, None, &new);
     grants::say_created(txn, &new);
+    Ok(())
+}
+
+/// A transfer asks again in the name of the new owner. Under the four-eyes rule, neither a former owner nor the admin
+/// who made the transfer may allow that request.
+fn check_not_transferred_by_actor(txn: &Txn<'_>, found: &Approval) -> Result<(), Reject> {
+    let crate::Actor::Operator { name, .. } = txn.actor else {
+        return Ok(());
+    };
+    let schedule = crate::schedules::schedules(txn, "", usize::MAX)
+        .into_iter()
+        .find(|schedule| schedule.approval_id == Some(found.id));
+    let origin = schedule
+        .and_then(|schedule| crate::rights::origin(txn, crate::rights::Kind::Schedule, &schedule.name));
+    let is_own =
+        origin.is_some_and(|origin| origin.handed_by == *name || origin.former_owners.contains(name));
+    if is_own && super::policy(txn).four_eyes {
+        return Err(Reject::new(Code::FourEyes, [txn.actor, &found.id]));
+    }
     Ok(())
 }

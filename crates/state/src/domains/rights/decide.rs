@@ -183,12 +183,21 @@ impl Rights {
             (Right::Devices, _) if self.restrictions().iter().flatten().any(|limit| limit.work_only) => {
                 Err(Reject::new(Code::WorkOnly, [&self.operator.name]))
             }
-            (Right::Connect, _) if self.role < Role::Admin && !policy::head(r).in_force => {
+            (Right::Connect, _) if !policy::head(r).in_force && !self.connects_as_admin(r) => {
                 Err(Reject::new(Code::ConnectNeedsAdmin, [&self.principal(r)]))
             }
             (Right::Connect, _) => check_connect_option(r, self.shown),
             _ => Ok(()),
         }
+    }
+
+    /// Whether the credential may connect without an access policy. An admin's token that lists `connect` may, so that
+    /// it does not need the role admin, under which a later policy would judge all its other rights.
+    fn connects_as_admin(&self, r: &dyn Read) -> bool {
+        let is_of_admin = self.operator.role() == Role::Admin && self.token_list().is_some();
+        self.role == Role::Admin
+            || (is_of_admin
+                && chain(r, self.shown).all(|token| token.role() == Role::Admin || token.allow.is_some()))
     }
 
     /// Checks the lists of the operator and of the token.
@@ -283,21 +292,16 @@ pub fn may(r: &dyn Read, actor: &Actor, permission: Permission<'_>) -> bool {
 /// # Errors
 /// [`Code::TokenCannotConnect`].
 pub fn check_connect_option(r: &dyn Read, shown: Fingerprint) -> Result<(), Reject> {
-    let chain = std::iter::successors(access::token(r, shown), |token| access::token(r, token.parent?));
-    let mut tokens = chain.take(limits::TOKEN_CHAIN + 1);
-    match tokens.find(|token| !token.is_browser() && !token.connect) {
+    match chain(r, shown).find(|token| !token.is_browser() && !token.connect) {
         Some(token) => Err(Reject::new(Code::TokenCannotConnect, [&token.name])),
         None => Ok(()),
     }
 }
 
-/// The lowest role with which a credential can use every right of this list now.
-#[must_use]
-pub fn role_for(r: &dyn Read, list: &AllowList) -> Role {
-    if list.allows(Right::Connect, Object::Any) && !policy::head(r).in_force {
-        return Role::Admin;
-    }
-    list.role()
+/// The token with this key, its parent, and so on.
+fn chain(r: &dyn Read, key: Fingerprint) -> impl Iterator<Item = Token> {
+    let tokens = std::iter::successors(access::token(r, key), |token| access::token(r, token.parent?));
+    tokens.take(limits::TOKEN_CHAIN + 1)
 }
 
 impl Principal {

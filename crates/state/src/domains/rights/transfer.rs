@@ -32,7 +32,7 @@ const SUPPORTS: [Kind; 4] = [
 /// Who gets an operator's automation, and how much of it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Transfer {
-    /// The new owner.
+    /// The new owner. In a removal it may be empty, to stop only what the operator has recently handed to others.
     #[prost(string, tag = "1")]
     pub to: String,
     /// Records that were changed at this time or later are not transferred; 0 transfers all.
@@ -97,6 +97,9 @@ pub(crate) fn run(
         let cause =
             "it is in the future, so everything would be transferred; add the date, or give a duration";
         return Err(check::invalid("--changed-since", &cause));
+    }
+    if transfer.to.is_empty() && stops_recent {
+        return Ok(stop_handed_over(txn, from, transfer).into());
     }
     let recipient = Rights::of_record(txn, access::active(txn, &transfer.to)?, Fingerprint::ZERO);
     recipient.check_role(Kind::Rollout.role())?;
@@ -223,7 +226,7 @@ fn hand_over(
         role: recipient.role().into(),
     };
     let caller = Rights::of_actor(txn, txn.actor);
-    let new = Origin {
+    let mut new = Origin {
         operator: owner.operator.clone(),
         credentials: Vec::new(),
         role: old.role().min(recipient.role()).into(),
@@ -234,6 +237,9 @@ fn hand_over(
         handed_at: txn.now,
         ..old.clone()
     };
+    if !new.former_owners.contains(&old.operator) && new.former_owners.len() < limits::FORMER_OWNERS {
+        new.former_owners.push(old.operator.clone());
+    }
     let name = display_name(txn, kind, id);
     if kind != Kind::Decision {
         for rights in caller.iter().chain([recipient]) {
@@ -275,7 +281,8 @@ fn display_name(r: &dyn Read, kind: Kind, id: &str) -> String {
     }
 }
 
-/// Stops what the operator has recently handed to others. A thief could otherwise keep a receiver alive that way.
+/// Stops what the operator has recently handed to others, or has changed recently and no longer owns. A thief could
+/// otherwise keep a receiver alive that way.
 fn stop_handed_over(txn: &mut Txn<'_>, operator: &str, transfer: &Transfer) -> Vec<StoppedRecord> {
     let mut stopped = Vec::new();
     if transfer.changed_since == 0 {
@@ -284,8 +291,11 @@ fn stop_handed_over(txn: &mut Txn<'_>, operator: &str, transfer: &Transfer) -> V
     let reason = format!("operator {operator} was removed, and had transferred it too recently");
     for kind in AUTOMATION.into_iter().chain([Kind::Decision]) {
         for record in open(txn, kind, txn.now) {
-            let is_recent =
-                |origin: Origin| origin.handed_by == operator && transfer.distrusts(origin.handed_at);
+            let is_recent = |origin: Origin| {
+                let has_owned = origin.former_owners.iter().any(|owner| owner == operator);
+                (origin.handed_by == operator && transfer.distrusts(origin.handed_at))
+                    || (has_owned && transfer.distrusts(origin.continued_at))
+            };
             // An operator who removes themselves has handed over records in this entry.
             let is_of_this_entry =
                 origin(txn.before(), kind, &record.id).is_some_and(|old| old.operator == operator);

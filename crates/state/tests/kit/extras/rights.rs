@@ -188,7 +188,7 @@ fn samples(all: &mut Samples) {
         "restrict" Restrict { terms: terms() },
         "remove_operator" access::RemoveOperator { transfer: Some(transfer("ann", "robot", 7).transfer) },
         "create_token" access::CreateToken { allow: allow() },
-        "origin" Origin { continued_at: 6, handed_by: name(), handed_at: 7 },
+        "origin" Origin { continued_at: 6, handed_by: name(), handed_at: 7, former_owners: vec![name()] },
         "stopped_record" StoppedRecord { changed_at: 7 },
         "stopped" Stopped { transferred: vec![StoppedRecord::default()], transferred_count: 2 },
         "device" identity::Device { has_trusted_name: Some(false), paired_by_token: name() },

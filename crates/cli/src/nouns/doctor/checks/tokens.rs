@@ -35,11 +35,7 @@ pub(super) fn check(facts: &Facts, found: &mut Findings) -> Option<String> {
             Moment(token.used_since_ms).to_text(wall_ms()),
             unused.join(", ")
         );
-        let fix = format!(
-            "try a token from: palyra token create NAME --allow {}",
-            token.used_rights.join(",")
-        );
-        found.add(Info, "", evidence, fix);
+        found.add(Info, "", evidence, suggestion(token));
     }
     Some(match observed {
         0 => "you see no lasting token with a recorded use".to_owned(),
@@ -47,4 +43,38 @@ pub(super) fn check(facts: &Facts, found: &mut Findings) -> Option<String> {
             "lasting tokens in use that you see: {observed}; none has far more rights than it has used"
         ),
     })
+}
+
+/// Suggests the rights that the token's calls have needed. The record does not show what a response has revealed, or
+/// the further rights that a call's objects have needed.
+fn suggestion(token: &TokenInfo) -> String {
+    let is_unused = |right: Right| token.unused_rights.iter().any(|name| name == right.as_str());
+    let further = [
+        (
+            Right::Results,
+            Right::Read,
+            "results if it reads addresses or output",
+        ),
+        (Right::Deploy, Right::Jobs, "deploy if it installs bundles"),
+        (
+            Right::Approve,
+            Right::Devices,
+            "approve if its enrolment keys approve",
+        ),
+        (
+            Right::Configure,
+            Right::Label,
+            "configure=labels if a policy or secret relies on its labels",
+        ),
+    ];
+    let mut text = format!(
+        "try a token from: palyra token create NAME --allow {}",
+        token.used_rights.join(",")
+    );
+    for (right, used, hint) in further {
+        if is_unused(right) && token.used_rights.iter().any(|name| name == used.as_str()) {
+            text += &format!("; add {hint}");
+        }
+    }
+    text
 }
