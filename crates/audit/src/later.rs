@@ -252,6 +252,11 @@ fn meaning(row: &Row) -> Meaning {
 fn meaning_of_other(action: &str) -> Meaning {
     Meaning::NeedsReview(match action.split_once('.').unwrap_or((action, "")) {
         ("access", "restricted") => "limit these operators again: palyra operator set NAME --team TEAM",
+        ("access", "terms_changed") => "set the present rights, expiry and pipeline of these operators again",
+        ("access", "transferred") => {
+            "these records have their former owners, and stop if those are removed again"
+        }
+        ("access", "pipeline_signed_in") => return Meaning::Harmless,
         ("access", "role_changed") => "end their sessions and tokens, so that they sign in again",
         ("access", "limit_set" | "limit_removed") => "set the present limits of these operators",
         ("node", "labelled" | "joined_team" | "left_team") => {

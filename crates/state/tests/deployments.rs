@@ -407,7 +407,10 @@ fn only_an_admin_gives_a_guarded_label() {
     fleet.by("ann", label(device, "site=oslo"));
     fleet.by("root", label(device, "site=brno"));
     fleet.by("ann", label(device, "site=brno,role=till"));
-    fleet.by("ann", label(device, "site-"));
+    fleet
+        .world
+        .refuse("E3206", operator("ann"), label(device, "site-"));
+    fleet.by("root", label(device, "site-"));
     script(&mut fleet.world, "root vault.remove_secret name=brno");
     fleet.by("ann", label(device, "site=brno"));
 }

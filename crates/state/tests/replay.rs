@@ -92,6 +92,12 @@ fn released_log_replays_to_the_same_state_hashes() {
                 replica = Replica::default();
                 continue;
             };
+            // A random history may rise above the release's level, which a replica of that release never serves.
+            if palyra_state::cluster::cluster(&replica.state)
+                .is_some_and(|cluster| cluster.feature_level > level)
+            {
+                continue;
+            }
             let at = at.parse().unwrap();
             if entry.is_empty() {
                 replica.restore(at);

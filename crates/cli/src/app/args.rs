@@ -327,7 +327,7 @@ mod tests {
                 .filter(|code| code.starts_with("palyra "));
             for command in in_lines.chain(in_words.filter(|code| !code.contains('\n'))) {
                 let command = command
-                    .split(['#', '&', ';', '…'])
+                    .split(['#', '&', ';', '…', '\\'])
                     .next()
                     .unwrap_or_default()
                     .trim();

@@ -259,7 +259,12 @@ impl Scene {
         let made = control
             .create_token(
                 &caller,
-                request!(CreateTokenRequest, name = "bot", role = "operator"),
+                request!(
+                    CreateTokenRequest,
+                    name = "bot",
+                    role = "operator",
+                    connect = true
+                ),
             )
             .await;
         let token = control

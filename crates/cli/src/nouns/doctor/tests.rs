@@ -59,7 +59,7 @@ fn healthy() -> Facts {
         asked_ms: NOW..NOW,
         ca_warnings: Some(Vec::new()),
         last_admin: None,
-        tokens: None,
+        tokens: Some(Vec::new()),
     }
 }
 

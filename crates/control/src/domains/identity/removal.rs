@@ -238,8 +238,7 @@ fn added_since(view: &dyn Read, name: &str, since: u64) -> Vec<String> {
     let warning = |operator: &access::Operator| {
         let added = &operator.name;
         format!(
-            "{name} has added the operator {added} since then, who stays; to remove them: \
-             palyra operator remove {added} --changed-since TIME"
+            "{name} has added the operator {added} since then, who stays; remove them too, with --changed-since"
         )
     };
     added.iter().map(warning).collect()

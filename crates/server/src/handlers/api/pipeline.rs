@@ -139,7 +139,7 @@ impl Api {
     ) -> Result<SignInPipelineResponse, SignInError> {
         let operator = trimmed(&request.operator);
         if !palyra_pki::identity::is_name(operator) {
-            let next = "send the name that was given to palyra operator add";
+            let next = "send its name as `palyra operator ls` shows it";
             return Err(Error::invalid("operator", "it is not the name of an operator", next).into());
         }
         let job = self

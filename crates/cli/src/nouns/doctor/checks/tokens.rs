@@ -67,10 +67,7 @@ fn suggestion(token: &TokenInfo) -> String {
             "configure=labels if a policy or secret relies on its labels",
         ),
     ];
-    let mut text = format!(
-        "try a token from: palyra token create NAME --allow {}",
-        token.used_rights.join(",")
-    );
+    let mut text = format!("try a new token with --allow {}", token.used_rights.join(","));
     for (right, used, hint) in further {
         if is_unused(right) && token.used_rights.iter().any(|name| name == used.as_str()) {
             text += &format!("; add {hint}");

@@ -67,7 +67,11 @@ async fn every_route_enforces_its_required_role() {
                 Some(role) if role < needed => status == 403 && code == "E0206",
                 // Memory has a further rule: a viewer's token reads only the projects that list it.
                 Some(Role::Viewer) if code == "E2302" => call.rpc.path().starts_with("/palyra.memory."),
-                Some(_) => !matches!(status, 401 | 403 | 500..) || code == "E0213",
+                // These tokens lack the options for issuing and connecting, and there is no policy.
+                Some(_) => {
+                    !matches!(status, 401 | 403 | 500..)
+                        || ["E0213", "E3000", "E3001"].iter().any(|known| code == *known)
+                }
             };
             assert!(as_expected, "{} as {role:?} by {name}: {status} {code}", call.rpc);
         }

@@ -61,6 +61,8 @@ fn written() -> Vec<String> {
     let mut found = Vec::new();
     collect(&std::path::Path::new(".").join("src"), &mut found);
     found.retain(|piece| !crate::Command::ALL.contains(&piece.as_str()) && piece != crate::bundles::INSTALL);
+    // An event for receivers, and not a row.
+    found.retain(|piece| piece != "receiver.suspended");
     found.sort();
     found.dedup();
     found
