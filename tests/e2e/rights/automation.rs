@@ -21,7 +21,10 @@ fn removal_transfers_earlier_automation_and_stops_what_a_thief_made() {
     );
     anna(
         &site,
-        &format!("notify create ops --url {} --loopback", alerts.url),
+        &format!(
+            "notify create ops --url {} --loopback --on job.failed",
+            alerts.url
+        ),
     );
     anna(
         &site,
@@ -34,7 +37,10 @@ fn removal_transfers_earlier_automation_and_stops_what_a_thief_made() {
     );
     anna(
         &site,
-        &format!("notify create leak --url {} --loopback", thief.url),
+        &format!(
+            "notify create leak --url {} --loopback --on job.failed",
+            thief.url
+        ),
     );
 
     let remove = format!("operator remove anna --transfer-to automation --changed-since {stolen_at}");

@@ -301,7 +301,9 @@ fn released_credentials_keep_what_they_may_do() {
     lab.start_replica(1);
     lab.until("cluster status", |now| now["feature_level"] == V0_4.level);
     // With a policy, a connection depends on the token's option and no longer on the role.
-    lab.set_access_policy("permit");
+    let rules =
+        r#"permit (principal, action, resource); permit (principal, action == Action::"connect", resource);"#;
+    lab.ok(format!("policy set -f - --yes <<<'{rules}'"));
     let credentials = Credentials::of_release(&lab);
     let requests = Requests::that_reach_apply(&mut lab);
     let declared = include_str!("../../released/ddfb04c/calls.txt");

@@ -116,7 +116,7 @@ fn approval_of_a_person_does_not_cover_their_assistant() {
     let lab = Lab::new(1);
     add_operator(&lab, "ann", "--role operator");
     let assistant = Token::create(&lab, "assistant --role operator --no-approve");
-    let ask = "grant create --run new --tool csv-sum --no-wait -o json";
+    let ask = "grant create --run new --tool csv-sum -o json";
     let approval = lab.run(ask).json()["approval_id"].clone();
     lab.ok(format!(
         "--context ann approval decide {approval} --allow --scope timeboxed --ttl 8h"
@@ -124,10 +124,7 @@ fn approval_of_a_person_does_not_cover_their_assistant() {
     assert_eq!(lab.run(ask).json()["state"], "active");
     assert_eq!(assistant.run(&lab, ask).json()["state"], "pending");
 
-    let pending = lab
-        .run("grant create --run new --tool other --no-wait -o json")
-        .json()["approval_id"]
-        .clone();
+    let pending = lab.run("grant create --run new --tool other -o json").json()["approval_id"].clone();
     assistant
         .run(&lab, format!("approval withdraw {pending}"))
         .exits(3, "E0934");
@@ -170,7 +167,7 @@ fn team_applies_and_compares_only_its_own_objects() {
     site.run("node invoke n2 app.show").exits(8, "");
 
     for other in [
-        "[schedules.cluster-wide]\nevery = '2h'\nnode = 'n1'\ncapability = 'echo'\n",
+        "[schedules.cluster-wide]\nevery = '2h'\njob = { node = 'n1', capability = 'echo' }\n",
         "labels.n2.taken = 'yes'\n",
         "[budgets.all]\ntokens = '1M'\nper = 'day'\n",
     ] {

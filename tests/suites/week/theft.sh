@@ -19,7 +19,7 @@ set_up_as_anna() {
     says '' anna node label till-2 till-4 site=oslo --yes
     echo 'kept safe' | says '' anna secret set shop-laptop --bundle shop --credential password -l site=oslo
     says '2 of 2 current' anna deployment set shop --bundle shop@3.0 -l site=oslo --replace --yes
-    says '' anna schedule create heartbeat --every 2s --node till-2 --capability echo
+    says '' anna schedule create heartbeat --every 10s --node till-2 --capability echo
     start alerts python3 "$source/tests/suites/week/receiver.py"
     start leak python3 "$source/tests/suites/week/receiver.py"
     await 30 "the receivers" sh -c 'grep -q . logs/alerts.out && grep -q . logs/leak.out'
@@ -34,7 +34,7 @@ theft() {
 
     stolen_at=$(date -u +%FT%T.%3NZ)
     says '' anna notify create leak --url "http://127.0.0.1:$(head -n 1 logs/leak.out)/" --loopback
-    says '' anna schedule create backdoor --every 2s --node till-2 --capability echo
+    says '' anna schedule create backdoor --every 10s --node till-2 --capability echo
     start watching env PALYRA_HOME=laptop bin/palyra journal --follow
 
     began=$SECONDS

@@ -138,7 +138,15 @@ fn of_right(inquiry: &Inquiry<'_>, right: Right, object: Option<&str>) -> wire::
 
 fn of_call(inquiry: &Inquiry<'_>, call: &str) -> Result<wire::RightDecision, Error> {
     let unknown = || Error::bad_value("call", call, "a call", "write it as in FleetService/ListNodes");
-    let (_, access) = super::row(call).ok_or_else(unknown)?;
+    let (path, access) = super::row(call).ok_or_else(unknown)?;
+    let mut answer = inquiry.about_call(access);
+    // A viewer may delete their own notes, but apply refuses every deletion to a list without `memory`.
+    if path.ends_with("MemoryService/Forget")
+        && inquiry.rights.has_list()
+        && !matches!(answer, Answer::Refused(_))
+    {
+        answer = inquiry.about_right(Right::Memory, None, false);
+    }
     let rights = Vec::from_iter(access.permission.any_of.iter().map(Right::as_str));
     let further = access.permission.also.map(|right| format!("+{}", right.as_str()));
     Ok(wire::RightDecision {
@@ -147,6 +155,6 @@ fn of_call(inquiry: &Inquiry<'_>, call: &str) -> Result<wire::RightDecision, Err
             Object::Named(name) => name.to_owned(),
             Object::Any | Object::All => String::new(),
         },
-        ..inquiry.about_call(access).into_wire()
+        ..answer.into_wire()
     })
 }

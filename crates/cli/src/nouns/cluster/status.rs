@@ -41,7 +41,8 @@ struct StatusView {
     voters: u32,
     failures_tolerated: u32,
     session_imbalance: u64,
-    fleet: FleetView,
+    /// `None` for a credential without the right `read`.
+    fleet: Option<FleetView>,
     work: Option<WorkView>,
     zones: Vec<ZoneView>,
     #[serde(skip)]
@@ -130,7 +131,7 @@ impl From<StatusResponse> for StatusView {
             voters: answer.voters,
             failures_tolerated: answer.failures_tolerated,
             session_imbalance: answer.session_imbalance,
-            fleet: answer.fleet.unwrap_or_default().into(),
+            fleet: answer.fleet.map(FleetView::from),
             work: answer.work.map(WorkView::from),
             replicas,
             warnings: answer.warnings,
@@ -255,7 +256,10 @@ impl StatusView {
                 self.journal.iter().map(RetentionView::summary).collect(),
             ),
             ("backup", self.backup_ages.clone()),
-            ("fleet", self.fleet.line()),
+            (
+                "fleet",
+                self.fleet.as_ref().map(FleetView::line).unwrap_or_default(),
+            ),
             ("sessions", self.balance()),
             ("mediation", work.mediation()),
             ("rollouts", work.rollouts()),
