@@ -5,7 +5,7 @@ use palyra_proto::access::v1::CreateTokenRequest;
 use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::policy::v1 as wire;
 use palyra_proto::run::v1::StartRequest;
-use palyra_state::access::{Role, TokenKind};
+use palyra_state::access::TokenKind;
 use palyra_state::rights::permissions;
 use palyra_state::{Code, Id, policy, runs};
 
