@@ -58,7 +58,7 @@ const ALLOWED: &[(&str, usize, &str)] = &[
     ("control/src/domains/identity/admit.rs", 1, "saves the lookup of teams, which an admin never has"),
     ("control/src/domains/identity/sign_in.rs", 2, "prepares a new session or token"),
     ("control/src/domains/identity/teams.rs", 1, "copies a request"),
-    ("control/src/domains/identity/tokens.rs", 10, "copies requests and records"),
+    ("control/src/domains/identity/tokens.rs", 9, "copies requests and records"),
     ("control/src/domains/work/shares.rs", 1, "sizes quotas"),
     ("server/src/base/config/oidc.rs", 2, "reads the settings for groups"),
     ("console/src/pages/security.rs", 4, "displays credentials"),

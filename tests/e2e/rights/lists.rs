@@ -51,7 +51,11 @@ fn token_of_the_exporters_guide_can_do_nothing_else() {
     let site = Site::with_app(1, &["1"]);
     site.ok("deployment set app --bundle app@1 --all --yes");
     site.ok("schedule create nightly --every 1h --node n1 --capability echo");
-    let guide = include_str!("../../../docs/guides/exporters.md");
+    let guide = std::fs::read_to_string(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../docs/guides/exporters.md"
+    ))
+    .unwrap();
     let (_, rest) = guide.split_once("$(palyra token create ").unwrap();
     let prometheus = Token::create(&site, rest.split_once(" -o name").unwrap().0);
     for line in [
