@@ -154,7 +154,8 @@ fn two_deployments_of_a_bundle_conflict_until_one_gives_way() {
     site.run("deployment set new --bundle app@2 -l ring=new --yes")
         .exits(12, "n2*conflict*1*the deployment app");
     site.repeat("deployment ls", |it| it.has("app*app@1*complete*1*0*0*1*0"));
-    site.ok("deployment set app -l '!ring'");
+    site.run("deployment set app -l '!ring' --strict")
+        .exits(0, "1 node will leave the deployment*n2");
     site.run("deployment wait new").exits(0, "1 of 1 current");
     site.shows("n2", "v2");
 }
@@ -255,7 +256,7 @@ fn only_an_admin_gives_a_machine_the_label_of_a_secret() {
     site.ok("node label n2 site-");
     site.ok("apply -f - <<<'set = \"shops\"\nlabels.n2.site = \"brno\"'");
     site.run("diff --prune -f - <<<'set = \"shops\"'")
-        .exits(14, "without site=brno, the machine deletes the secret db");
+        .exits(14, "1 node will lose the secret db*n2");
     site.ok("apply --prune --yes -f - <<<'set = \"shops\"'");
     site.run("device revoke n1 --reason stolen")
         .exits(0, "rotate secrets*db");

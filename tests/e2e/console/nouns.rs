@@ -26,6 +26,7 @@ const REASONS: &[(&[&str], &str)] = &[
     (&["model", "mcp"], "they serve programs on the operator's machine; a task is the console's way to use a model"),
     (&["ssh", "ssh-config"], "they run or configure ssh on the operator's machine; the page of connections lists it"),
     (&["console", "login", "logout", "whoami"], "they sign in; every page shows the operator and the role"),
+    (&["can-i"], "the console shows its decisions as buttons that are enabled, disabled or left out"),
     (&["explain"], "it prints the manual's page of an error code"),
     (&["context", "config", "version", "options", "completion", "man"], "they are about the program itself"),
 ];

@@ -99,7 +99,13 @@ impl Requests {
     /// Release 0.4.0 checks a token's options only when it applies a command. These requests come that far, and are
     /// then refused for their content, so they can be repeated.
     fn that_reach_apply(lab: &mut Lab) -> Requests {
-        lab.add_node("n1");
+        std::fs::write(
+            lab.path().join("node.toml"),
+            "[[port]]\nname = 'ssh'\naddress = 9\n",
+        )
+        .unwrap();
+        lab.pair("n1", "node run --capabilities node.toml");
+        lab.await_job_on("n1");
         lab.ok("team assign north n1");
         lab.ok("pairing key create north --team north --uses 1 --file north.key");
         lab.spawn(

@@ -156,6 +156,7 @@ impl Proceeding {
         preview
             .warnings
             .iter()
+            .chain(&preview.departures)
             .for_each(|text| note(&format!("warning: {text}")));
         if self.dry_run {
             view::change(global.out(), &preview)?;

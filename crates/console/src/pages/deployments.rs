@@ -82,8 +82,12 @@ pub(crate) fn preview(change: &DeploymentChange, summary: &str) -> Result<Vec<Se
         ("Nodes", vec![text(count(total.into(), "node"))]),
     ];
     let mut sections = vec![Section::facts("Preview", facts)];
-    if !change.warnings.is_empty() {
-        let warnings = change.warnings.iter().map(|warning| problem("warn", warning, ""));
+    if !change.warnings.is_empty() || !change.departures.is_empty() {
+        let warnings = change
+            .warnings
+            .iter()
+            .chain(&change.departures)
+            .map(|warning| problem("warn", warning, ""));
         sections.push(Section::new("Warnings", Body::Notes(warnings.collect())));
     }
     Ok(sections)

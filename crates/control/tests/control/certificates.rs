@@ -11,7 +11,7 @@ use palyra_proto::node::v1::{
     ClearCloneRequest, GetCertificatePolicyRequest, GetDeviceRequest, RevokeDeviceRequest,
     RotateDeviceRequest, SetCertificatePolicyRequest, WatchRevocationRequest,
 };
-use palyra_state::rights::permissions;
+use palyra_state::rights::permissions::READ;
 
 use crate::requests::{LOCAL, VIEWER, origin, request};
 use crate::support::{Cluster, Machine, next, soon, source};
@@ -377,7 +377,7 @@ async fn old_operator_certificate_is_invalid_once_the_renewed_one_is_used() {
         .await
         .unwrap();
     let old = PeerIdentity::from_der(&added.chain[0]).unwrap();
-    let caller = cluster.control.admit_operator(&old, permissions::READ).unwrap();
+    let caller = cluster.control.admit_operator(&old, READ).unwrap();
     let renewed = cluster
         .control
         .renew_operator(
@@ -392,17 +392,14 @@ async fn old_operator_certificate_is_invalid_once_the_renewed_one_is_used() {
         life(&new).abs_diff(life(&old)) <= 2_000,
         "as long a life as before"
     );
-    assert!(cluster.control.admit_operator(&old, permissions::READ).is_ok());
-    let caller = cluster.control.admit_operator(&new, permissions::READ).unwrap();
+    assert!(cluster.control.admit_operator(&old, READ).is_ok());
+    let caller = cluster.control.admit_operator(&new, READ).unwrap();
     cluster
         .control
         .confirm_certificate(&caller, request!(ConfirmCertificateRequest))
         .await
         .unwrap();
-    let refused = cluster
-        .control
-        .admit_operator(&old, permissions::READ)
-        .unwrap_err();
+    let refused = cluster.control.admit_operator(&old, READ).unwrap_err();
     assert_eq!(code(&refused), "E0312");
     let missing = cluster
         .control
@@ -426,10 +423,7 @@ async fn old_operator_certificate_is_invalid_once_the_renewed_one_is_used() {
         )
         .await
         .unwrap();
-    let refused = cluster
-        .control
-        .admit_operator(&new, permissions::READ)
-        .unwrap_err();
+    let refused = cluster.control.admit_operator(&new, READ).unwrap_err();
     assert_eq!(code(&refused), "E0304");
     let Caller::Operator { name, .. } = caller else {
         panic!("it is one");

@@ -144,7 +144,7 @@ pub struct AddService {
     pub terms: Option<Terms>,
 }
 
-/// Hands an operator's automation to another. The operator keeps their access. Actor: admin. Reply: `Done` or `Stopped`.
+/// Hands an operator's automation to another. The operator keeps access. Actor: admin. Reply: `Done` or `Stopped`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct TransferAutomation {
     /// The present owner.

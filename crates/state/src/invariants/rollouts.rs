@@ -121,12 +121,19 @@ fn check_one(r: &dyn Read, it: &Rollout, expected: &mut Expected, findings: &mut
         it.state().is_open() != is_done,
         name,
     );
+    findings.expect(
+        "a rollout succeeds only if every target does",
+        has_true_outcome(it, counts),
+        name,
+    );
+}
+
+fn has_true_outcome(rollout: &Rollout, counts: Counts) -> bool {
     let is_success = counts.succeeded > 0 && counts.succeeded == counts.total();
-    let is_true = match it.state() {
-        State::Succeeded => is_success || it.has_served_without_failure(),
+    match rollout.state() {
+        State::Succeeded => is_success || rollout.has_served_without_failure(),
         state => state.is_open() || !is_success,
-    };
-    findings.expect("a rollout succeeds only if every target does", is_true, name);
+    }
 }
 
 fn check_approval(r: &dyn Read, it: &Rollout, findings: &mut Findings) {

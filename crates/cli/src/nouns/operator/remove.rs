@@ -101,7 +101,7 @@ impl Remove {
                 .map(|to| (to, answer.transferred.as_slice(), answer.transferred_count)),
             is_dry_run: self.dry_run,
         };
-        report.print(global.out(), answer.write.clone())
+        report.print(global.out(), answer.write)
     }
 }
 
@@ -143,7 +143,7 @@ impl Transfer {
             transfer: Some((&self.to, &answer.transferred, answer.transferred_count)),
             is_dry_run: self.dry_run,
         };
-        report.print(global.out(), answer.write.clone())
+        report.print(global.out(), answer.write)
     }
 }
 

@@ -21,6 +21,7 @@ use crate::components::peer_messages::{Answer, AskStatus, Call, HandOver, OwnSta
 use crate::control::Control;
 use crate::domains::cluster::defects;
 use crate::domains::identity::ca::expiry;
+use crate::domains::identity::terms::expiry_warnings;
 use crate::domains::journal::retention;
 
 /// How long the status waits for another replica's response.
@@ -113,10 +114,7 @@ impl Control {
                 .chain(crate::domains::work::shares::place_warnings(&view))
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(expiry::warnings(&view, self.ca_time(&view)))
-                .chain(crate::domains::identity::terms::expiry_warnings(
-                    &view,
-                    self.now_ms(&view),
-                ))
+                .chain(expiry_warnings(&view, self.now_ms(&view)))
                 .chain(self.replica_warnings(&view, &replicas))
                 .chain(retention::warnings(&view, self.now_ms(&view)))
                 .collect(),
@@ -124,23 +122,30 @@ impl Control {
             backups: Some(backups),
             replicas,
         };
-        if self.lacks_read(peer) {
-            // Every client needs the replicas' addresses and the feature level.
-            return Ok(wire::StatusResponse {
-                fleet: None,
-                work: None,
-                ..for_teams(response, vec![WITHOUT_READ.to_owned()])
-            });
-        }
-        Ok(match of_teams {
-            Some(warnings) => for_teams(response, warnings),
-            None => response,
-        })
+        Ok(self.as_seen_by(peer, response, of_teams))
     }
 
-    fn lacks_read(&self, peer: &PeerIdentity) -> bool {
+    /// Removes from the status what the caller may not see. A caller who is limited to teams has `team_warnings`.
+    fn as_seen_by(
+        &self,
+        peer: &PeerIdentity,
+        status: wire::StatusResponse,
+        team_warnings: Option<Vec<String>>,
+    ) -> wire::StatusResponse {
         let decided = self.authorise(peer, Access::view(palyra_state::rights::permissions::READ));
-        matches!(decided, Err(Error::Rejected(reject)) if reject.kind() == palyra_state::Code::RightMissing)
+        if matches!(decided, Err(Error::Rejected(reject)) if reject.kind() == palyra_state::Code::RightMissing)
+        {
+            // Every client needs the replicas' addresses and the feature level.
+            return wire::StatusResponse {
+                fleet: None,
+                work: None,
+                ..for_teams(status, vec![WITHOUT_READ.to_owned()])
+            };
+        }
+        match team_warnings {
+            Some(warnings) => for_teams(status, warnings),
+            None => status,
+        }
     }
 
     /// The warnings about the replicas themselves.

@@ -57,6 +57,7 @@ fn preview_set(scene: &Scene<'_>, set: &Set, actor: &Actor, changed: bool) -> Ch
         } else {
             Vec::new()
         },
+        departures: preview::departures(scene.view, &set.name, &set.spec),
         write: None,
         changed,
     })
@@ -150,6 +151,7 @@ impl Control {
         Ok(wire::DeploymentChange {
             deployment: info.await.transpose()?,
             warnings,
+            departures: Vec::new(),
             write: Some(write),
             changed,
         })

@@ -384,6 +384,9 @@ impl Context<'_> {
         let plan = Plan::draft(view, &set, Principal::of(view, self.actor).unwrap_or_default());
         prepared.warnings =
             work::deployments::preview::warnings(&self.handle.scene(view, self.evaluator(view)), &plan);
+        prepared
+            .warnings
+            .extend(work::deployments::preview::departures(view, &name, &set.spec));
         if let Some(principal) = Principal::of(view, self.actor).filter(|_| policy::head(view).in_force) {
             set.judge(view, self.evaluator(view), principal);
         }

@@ -247,7 +247,7 @@ impl Rights {
 /// Decides whether a credential has a permission.
 ///
 /// # Errors
-/// The refusal of the role, of a list or of an option, in that order. If several rights would do, it is the first one's.
+/// The refusal of the role, of a list or of an option, in that order. Of several rights, it is the first one's.
 pub fn decide(r: &dyn Read, rights: &Rights, permission: Permission<'_>) -> Result<(), Reject> {
     check_any_of(r, rights, permission)?;
     match permission.also {

@@ -65,7 +65,6 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
         }
     }
     let mut all = bundles::lines(groups);
-    all.extend(departures(view, name, spec));
     if is_empty {
         idle.clear();
         all.push("no node matches the selector yet".to_owned());
@@ -94,7 +93,7 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
 }
 
 /// Names the machines that the stored deployment selects, and this spec does not.
-fn departures(view: &dyn Read, name: &str, spec: &deployments::Spec) -> Vec<String> {
+pub(crate) fn departures(view: &dyn Read, name: &str, spec: &deployments::Spec) -> Vec<String> {
     let Some(stored) = deployments::deployment(view, name).filter(|stored| stored.selector != spec.selector)
     else {
         return Vec::new();
