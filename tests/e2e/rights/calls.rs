@@ -195,6 +195,9 @@ async fn refusal(client: &Client, path: &str, requests: &Requests) -> Option<Str
     REFUSALS.contains(&error.code.as_str()).then_some(error.code)
 }
 
+/// The error code of each refused call, by credential and path.
+type Refusals = BTreeMap<(String, String), Option<String>>;
+
 /// The credentials of a cluster, by the command that made each.
 #[derive(Default)]
 struct Credentials(BTreeMap<String, Client>);
@@ -229,65 +232,95 @@ impl Credentials {
         credentials
     }
 
-    /// Makes every call with every credential. Returns each one's refusal, by credential and path.
-    fn outcomes(&self, paths: &[String], requests: &Requests) -> BTreeMap<(String, String), Option<String>> {
-        let mut outcomes = BTreeMap::new();
-        block(async {
-            for (kind, client) in &self.0 {
-                for path in paths {
-                    outcomes.insert(
-                        (kind.clone(), path.clone()),
-                        refusal(client, path, requests).await,
-                    );
-                }
-            }
-        });
-        outcomes
+    /// Makes every call with every credential. The credentials work at the same time.
+    fn outcomes(&self, paths: &[String], requests: &Requests) -> Refusals {
+        self.collect(paths, |client, path| refusal(client, path, requests))
     }
 
-    /// The refusal that `can-i --call` predicts.
-    fn prediction(&self, kind: &str, path: &str) -> Option<String> {
-        let question = CheckRightsRequest {
-            call: path.to_owned(),
-            read: Some(self.0[kind].clone().with_local_reads().read_options()),
-            ..CheckRightsRequest::default()
-        };
-        let decision = block(self.0[kind].check_rights(question))
-            .unwrap()
-            .decisions
-            .remove(0);
-        (decision.decision == "refused").then_some(decision.code)
+    fn collect<'a, F>(
+        &'a self,
+        paths: &'a [String],
+        ask: impl Fn(&'a Client, &'a str) -> F + Sync,
+    ) -> Refusals
+    where
+        F: Future<Output = Option<String>> + Send,
+    {
+        let ask = &ask;
+        let each = self.0.iter().map(|(kind, client)| async move {
+            let mut answers = Vec::new();
+            for path in paths {
+                answers.push(((kind.clone(), path.clone()), ask(client, path).await));
+            }
+            answers
+        });
+        block(futures::future::join_all(each))
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    /// Asserts that each call is refused exactly as `can-i --call` predicts, and that these codes occur.
+    fn compare_with_can_i(&self, codes: &[&str]) -> Refusals {
+        let paths = paths();
+        let outcomes = self.outcomes(&paths, &Requests::harmless());
+        let predictions = self.collect(&paths, prediction);
+        let mut faults = Vec::new();
+        for (case, outcome) in &outcomes {
+            let predicted = &predictions[case];
+            if predicted != outcome {
+                faults.push(format!(
+                    "{case:?} is refused with {outcome:?}, but can-i says {predicted:?}"
+                ));
+            }
+        }
+        assert!(faults.is_empty(), "{}", faults.join("\n"));
+        for code in codes {
+            let has_occurred = outcomes.values().flatten().any(|refusal| refusal == code);
+            assert!(has_occurred, "no credential was refused with {code}");
+        }
+        outcomes
     }
 }
 
+/// The error code with which `can-i --call` says that a call would be refused.
+async fn prediction(client: &Client, path: &str) -> Option<String> {
+    let question = CheckRightsRequest {
+        call: path.to_owned(),
+        read: Some(client.clone().with_local_reads().read_options()),
+        ..CheckRightsRequest::default()
+    };
+    let decision = client.check_rights(question).await.unwrap().decisions.remove(0);
+    (decision.decision == "refused").then_some(decision.code)
+}
+
 #[test]
-fn every_call_agrees_with_can_i() {
+fn every_call_agrees_with_can_i_for_roles_and_options() {
     let lab = Lab::new(1);
-    let mut credentials = Credentials::of_release(&lab);
+    let codes = ["E0206", "E0213", "E0934", "E3000", "E3001", "E3100", "E3101"];
+    let outcomes = Credentials::of_release(&lab).compare_with_can_i(&codes);
+    let mut of_admin = outcomes
+        .iter()
+        .filter(|((kind, _), _)| kind == "operator add --role admin");
+    assert_eq!(of_admin.find(|(_, refusal)| refusal.is_some()), None);
+}
+
+#[test]
+fn every_call_agrees_with_can_i_for_lists() {
+    let lab = Lab::new(1);
+    let mut credentials = Credentials::default();
     credentials.add_operators(&lab, &LISTED_OPERATORS);
     credentials.add_tokens(&lab, &LISTED_TOKENS);
+    credentials.compare_with_can_i(&["E3100", "E3200"]);
+}
+
+#[test]
+fn every_call_agrees_with_can_i_for_each_right() {
+    let lab = Lab::new(1);
+    let mut credentials = Credentials::default();
     for right in Right::ALL.into_iter().filter(|right| *right != Right::Issue) {
         credentials.add_tokens(&lab, &[&format!("--allow {}", right.as_str())]);
     }
-    let outcomes = credentials.outcomes(&paths(), &Requests::harmless());
-    let mut faults = Vec::new();
-    for ((kind, path), outcome) in &outcomes {
-        let prediction = credentials.prediction(kind, path);
-        if prediction != *outcome {
-            faults.push(format!(
-                "{kind}: {path} is refused with {outcome:?}, but can-i says {prediction:?}"
-            ));
-        }
-    }
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
-    for code in REFUSALS.into_iter().filter(|code| *code != "E3001") {
-        let has_occurred = outcomes.values().flatten().any(|refusal| refusal == code);
-        assert!(has_occurred, "no credential was refused with {code}");
-    }
-    let of_admin = outcomes
-        .iter()
-        .filter(|((kind, _), _)| kind == "operator add --role admin");
-    assert_eq!(of_admin.filter(|(_, refusal)| refusal.is_some()).count(), 0);
+    credentials.compare_with_can_i(&["E3200"]);
 }
 
 #[test]

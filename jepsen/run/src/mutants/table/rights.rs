@@ -13,7 +13,7 @@ pub(super) const RIGHTS: &[Mutant] = &[
     right(
         ("G1", "rights-list-unread"),
         "Reads ignore a credential's list of rights",
-        &["rights::calls.every_call_agrees_with_can_i"],
+        &["rights::calls.every_call_agrees_with_can_i_for_lists"],
     ),
     right(
         ("G2", "rights-objects-ignored"),
