@@ -126,7 +126,7 @@ fn approval_of_a_person_does_not_cover_their_assistant() {
 
     let pending = lab.run("grant create --run new --tool other -o json").json()["approval_id"].clone();
     assistant
-        .run(&lab, format!("approval withdraw {pending} --reason mine"))
+        .run(&lab, format!("approval withdraw {pending} --reason mine --yes"))
         .exits(3, "E0934");
 }
 
