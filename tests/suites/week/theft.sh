@@ -6,6 +6,13 @@ main_pid() { on "$1" 'systemctl show --value -p MainPID palyra-app-shop.web'; }
 # runbook START: runs a line of the runbook. Its ten minutes are replaced with the time of the theft.
 runbook() { local line; line=$(written stolen-laptop "$1") && eval "${line//10m/$stolen_at}"; }
 
+# Earlier parts may have left a deployment and a secret for the bundle `shop`.
+remove_earlier_shops() {
+    local name
+    for name in $(palyra deployment ls -o name); do says '' palyra deployment rm "$name" --yes; done
+    for name in $(palyra secret ls -o name); do says '' palyra secret rm "$name" --yes; done
+}
+
 # Anna sets up what a tutorial's admin would: a deployment with a secret, a schedule, alerts and an enrolment key.
 set_up_as_anna() {
     says '' palyra operator add anna --role admin --out anna.json
@@ -13,12 +20,12 @@ set_up_as_anna() {
     mkdir -p cluster/example
     cp -r "$source/cluster/example/shop" cluster/example/
     cp old-key shop-key
-    push_shop 3.0
-    cp shop-3.0.bundle shop.bundle
+    push_shop 4.0
+    cp shop-4.0.bundle shop.bundle
     says '' anna node label till-1 till-3 site=brno --yes
     says '' anna node label till-2 till-4 site=oslo --yes
     echo 'kept safe' | says '' anna secret set shop-laptop --bundle shop --credential password -l site=oslo
-    says '2 of 2 current' anna deployment set shop --bundle shop@3.0 -l site=oslo --replace --yes
+    says '2 of 2 current' anna deployment set shop --bundle shop@4.0 -l site=oslo --replace --yes
     says '' anna schedule create heartbeat --every 10s --node till-2 --capability echo
     start alerts python3 "$source/tests/suites/week/receiver.py"
     start leak python3 "$source/tests/suites/week/receiver.py"
@@ -29,6 +36,7 @@ set_up_as_anna() {
 
 theft() {
     local stolen_at pid began start beats
+    remove_earlier_shops
     set_up_as_anna
     pid=$(main_pid till-2)
 
@@ -61,12 +69,12 @@ theft() {
     admits till-2 'kept safe'
 
     # The stolen key signs nothing that a machine accepts, the new one does, and Anna's schedule and alerts go on.
-    push_shop 3.1
-    fails 7 N1243 palyra deployment set shop --bundle shop@3.1 --yes
+    push_shop 4.1
+    fails 7 N1243 palyra deployment set shop --bundle shop@4.1 --yes
     await 120 "Anna's alert" grep -q rollout.paused logs/alerts.out
     cp fresh-key shop-key
-    push_shop 3.2
-    says '2 of 2 current' palyra deployment set shop --bundle shop@3.2 --yes
+    push_shop 4.2
+    says '2 of 2 current' palyra deployment set shop --bundle shop@4.2 --yes
     [ "$(palyra journal --subject heartbeat -o jsonl | tail -n 1)" != "$beats" ] || die "Anna's schedule has stopped"
     lacks 'rollout\|anna' cat logs/leak.out
     echo "a thief's receiver and schedule stopped, the signing key was replaced, and no service or alert stopped"
