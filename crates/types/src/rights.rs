@@ -48,7 +48,7 @@ impl Right {
         }
     }
 
-    /// What the right allows, for help and lists.
+    /// A short description of the right, for help and lists.
     #[must_use]
     pub const fn summary(self) -> &'static str {
         match self {

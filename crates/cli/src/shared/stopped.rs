@@ -9,7 +9,7 @@ use crate::shared::failure::Result;
 use crate::shared::output::time::Moment;
 use crate::shared::output::{Out, note};
 
-/// What a command has stopped and transferred, or would.
+/// The records that a command has stopped and transferred, or that its dry run would.
 pub(crate) struct Report<'a> {
     /// The first line, such as `("removed", "anna")`.
     pub(crate) fact: (&'a str, &'a str),

@@ -179,7 +179,7 @@ pub struct RemoveOperator {
     /// The reason for the removal; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
-    /// Who gets the operator's automation, which otherwise stops. Needs feature level 7.
+    /// The new owner of the operator's automation, which otherwise stops. Needs feature level 7.
     #[prost(message, optional, tag = "3")]
     pub transfer: Option<Transfer>,
 }

@@ -1,4 +1,4 @@
-//! What a credential may do, and what happens to its work when it no longer may.
+//! Decides a credential's rights, and stops or transfers its work when it loses them.
 //!
 //! [`decide`] compares the [`Rights`] of a credential with a permission, for every call and command. `objects` finds
 //! the permissions that a command's objects need. A [`Transfer`] hands automation to another operator.

@@ -77,7 +77,7 @@ pub(super) fn pipeline_info(identity: PipelineIdentity) -> wire::PipelineIdentit
 /// An operator who expires within `limits::OPERATOR_EXPIRY_NOTICE`.
 pub(crate) struct Expiring {
     pub(crate) operator: Operator,
-    /// What stops with the operator, as in `, which stops the schedule nightly`; empty if nothing does.
+    /// A clause that names the operator's automation, as in `, which stops the schedule nightly`; empty if none.
     pub(crate) consequence: String,
     /// The commands that prevent it.
     pub(crate) next: String,

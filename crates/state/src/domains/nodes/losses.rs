@@ -17,7 +17,7 @@ use crate::txn::Txn;
 use crate::vault::{self, Recipient, Secret};
 use crate::{Feature, cluster, identity};
 
-/// What a machine would lose.
+/// The secrets and deployments that a machine would lose.
 #[derive(Debug, Default)]
 pub struct Losses {
     /// The secrets that the machine would have to delete.
@@ -27,7 +27,7 @@ pub struct Losses {
 }
 
 impl Losses {
-    /// What the device would lose if it had the operator labels and the team of `after`.
+    /// Finds the device's losses if it had the operator labels and the team of `after`.
     #[must_use]
     pub fn of(r: &dyn Read, device_id: Id, after: &Recipient) -> Losses {
         let r = r.whole();

@@ -29,7 +29,7 @@ const SUPPORTS: [Kind; 4] = [
     Kind::Extension,
 ];
 
-/// Who gets an operator's automation, and how much of it.
+/// The new owner of an operator's automation, and the time from which changed records are left out.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Transfer {
     /// The new owner. In a removal it may be empty, to stop only what the operator has recently handed to others.

@@ -278,7 +278,7 @@ fn version_holders(
     }
 }
 
-/// What happens to a holder's value, if that deserves a warning.
+/// The effect of a change on a holder's value, if that deserves a warning.
 enum Outlook {
     /// The machine keeps a value that is not the current one, for this cause.
     Keeps(String),
