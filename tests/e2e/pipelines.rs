@@ -129,6 +129,21 @@ fn job_signs_in_once_and_the_journal_has_its_repository_and_commit() {
 }
 
 #[test]
+fn change_of_one_term_of_a_pipeline_keeps_the_others() {
+    let site = Site::new(1);
+    site.lab.ok("operator set hub-ci --token-ttl 3h");
+    site.lab.ok(format!(
+        "operator set hub-ci --issuer {} --claim repository_id=4711",
+        site.issuer.url
+    ));
+    let listed = site.lab.ok("operator ls -o json");
+    assert!(listed.contains("\"token_ttl_ms\": 10800000"), "{listed}");
+    // The replica still has the CA with which it fetches the issuer's keys.
+    site.login("hub-ci", &site.github(&json!({ "ref": "refs/heads/other" })))
+        .ok();
+}
+
+#[test]
 fn id_token_with_a_wrong_claim_is_refused_without_the_required_value() {
     let site = Site::new(1);
     for (changes, cause) in [

@@ -84,7 +84,7 @@ pub(super) async fn run(global: &Global, session: &Session, add: Add) -> Result 
         allow: add.terms.rights.allow.clone(),
         expires_at_ms: add.terms.expires.map_or(0, |moment| moment.0),
         service: add.service,
-        pipeline: add.terms.pipeline()?,
+        pipeline: add.terms.pipeline(None)?,
         ..AddOperatorRequest::default()
     };
     teams::require(&session.client, add.restriction.is_given()).await?;

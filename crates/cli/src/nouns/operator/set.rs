@@ -2,7 +2,7 @@
 
 use clap::{ArgGroup, Args};
 use palyra_client::{Client, wall_ms};
-use palyra_proto::access::v1::SetOperatorRequest;
+use palyra_proto::access::v1::{ListOperatorsRequest, SetOperatorRequest};
 
 use super::terms::Terms;
 use crate::shared::dry_run::{self, Change, DryRun};
@@ -45,6 +45,17 @@ impl Set {
         teams::require(client, true).await?;
         self.terms.require(client).await?;
         rights::require(client, self.all_rights, "--all-rights").await?;
+        let mut present = None;
+        if self.terms.has_pipeline() {
+            let all = client
+                .list_operators(ListOperatorsRequest::default())
+                .await?
+                .operators;
+            present = all
+                .into_iter()
+                .find(|operator| operator.name == self.name)
+                .and_then(|operator| operator.pipeline);
+        }
         let work_only = self.restriction.work_only;
         let request = SetOperatorRequest {
             request_id: global.request_id(),
@@ -53,7 +64,7 @@ impl Set {
             all_teams: self.all_teams,
             work_only: (work_only || self.no_work_only).then_some(work_only),
             reason: self.reason,
-            pipeline: self.terms.pipeline()?,
+            pipeline: self.terms.pipeline(present.clone())?,
             expires_at_ms: self.terms.expires.map(|moment| moment.0),
             allow: self.terms.rights.allow,
             all_rights: self.all_rights,
@@ -74,6 +85,9 @@ impl Set {
                 it.name,
                 Moment(it.expires_at_ms).to_text(wall_ms())
             ));
+        }
+        if present.is_some() && present != it.pipeline {
+            note("the tokens of earlier sign-ins are revoked, so a running job must sign in again");
         }
         if it.company.is_some() {
             note("warning: at their next sign-in, their company groups set the limits again");

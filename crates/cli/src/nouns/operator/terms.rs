@@ -27,13 +27,13 @@ pub(super) struct Terms {
     #[arg(long, value_name = "URL", requires = "claims")]
     issuer: Option<String>,
     /// A claim that a job's ID token must have, such as repository_id=4711. Can be repeated
-    #[arg(long = "claim", value_name = "NAME=VALUE", requires = "issuer")]
+    #[arg(long = "claim", value_name = "NAME=VALUE")]
     claims: Vec<String>,
     /// The CA of the issuer's HTTPS certificate. Default: the replicas' system roots
-    #[arg(long, value_name = "FILE", requires = "issuer")]
+    #[arg(long, value_name = "FILE")]
     issuer_ca: Option<PathBuf>,
     /// The lifetime of a job's token, at most 12h. Default: 15m
-    #[arg(long, value_name = "DURATION", value_parser = parse_limit, requires = "issuer")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     token_ttl: Option<Duration>,
 }
 
@@ -43,23 +43,39 @@ impl Terms {
         rights::require(client, self.rights.is_given(), "--allow").await?;
         self.rights.warn();
         rights::require(client, self.expires.is_some(), "--expires").await?;
-        rights::require(client, self.issuer.is_some(), "--issuer").await
+        rights::require(client, self.has_pipeline(), "--issuer").await
     }
 
-    pub(super) fn pipeline(&self) -> Result<Option<PipelineIdentity>> {
-        let Some(issuer) = self.issuer.clone() else {
+    /// Whether any option is about a pipeline.
+    pub(super) fn has_pipeline(&self) -> bool {
+        self.issuer.is_some()
+            || !self.claims.is_empty()
+            || self.issuer_ca.is_some()
+            || self.token_ttl.is_some()
+    }
+
+    /// The pipeline after these options. An option that is left out keeps its `present` value, except that another
+    /// issuer does not inherit the CA.
+    pub(super) fn pipeline(&self, present: Option<PipelineIdentity>) -> Result<Option<PipelineIdentity>> {
+        if !self.has_pipeline() {
             return Ok(None);
-        };
-        let ca = match &self.issuer_ca {
-            Some(path) => read_input(path, ISSUER_CA_BYTES as u64)?.0,
-            None => String::new(),
-        };
-        Ok(Some(PipelineIdentity {
-            issuer,
-            claims: self.parse_claims()?,
-            ca,
-            token_ttl_ms: self.token_ttl.map_or(0, millis),
-        }))
+        } else if present.is_none() && self.issuer.is_none() {
+            let cause = "--claim, --issuer-ca and --token-ttl are for an operator that has an issuer";
+            return Err(Failure::usage(cause, "add --issuer URL"));
+        }
+        let mut pipeline = present.unwrap_or_default();
+        if let Some(issuer) = self.issuer.as_ref().filter(|issuer| **issuer != pipeline.issuer) {
+            pipeline.issuer.clone_from(issuer);
+            pipeline.ca.clear();
+        }
+        if !self.claims.is_empty() {
+            pipeline.claims = self.parse_claims()?;
+        }
+        if let Some(path) = &self.issuer_ca {
+            pipeline.ca = read_input(path, ISSUER_CA_BYTES as u64)?.0;
+        }
+        pipeline.token_ttl_ms = self.token_ttl.map_or(pipeline.token_ttl_ms, millis);
+        Ok(Some(pipeline))
     }
 
     fn parse_claims(&self) -> Result<BTreeMap<String, String>> {
