@@ -186,6 +186,9 @@ async fn warnings_distinguish_updated_offline_and_revoked_holders() {
         control.remove_secret(&admin, removal).await.unwrap().warnings,
         [offline, revoked]
     );
+    let revoke = request!(RevokeDeviceRequest, device_id = "b", wait_ms = 1);
+    let response = control.revoke_device(&admin, revoke).await.unwrap();
+    assert_eq!(response.secrets_to_rotate, ["brno (removed)"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

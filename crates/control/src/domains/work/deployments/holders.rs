@@ -15,10 +15,12 @@ use palyra_state::{Id, Read, deployments, identity, nodes};
 use super::delivery::is_withdrawn;
 use super::need::Need;
 use super::plan::{Plan, Scene};
+use super::preview::will_await_approval;
 use super::{DeploymentState, state_of};
 use crate::domains::work::rollouts::bundles::lines;
 use crate::domains::work::rollouts::results::{Names, targets};
 use crate::domains::work::rollouts::selection::fleet;
+use crate::domains::work::rollouts::window;
 
 /// The most machines that a response names for one version. With [`VERSIONS_LISTED`], it stays below 1 MiB.
 const NODES_LISTED: usize = 100;
@@ -199,6 +201,17 @@ impl<'a> Updates<'a> {
                 return Some(format!("the deployment {name} awaits approval"));
             }
             DeploymentState::Rolling | DeploymentState::Complete => {}
+        }
+        let rollout = &plan.latest.rollout;
+        if will_await_approval(view, rollout) {
+            return Some(format!("the deployment {name} awaits approval"));
+        } else if let Some(hours) = &rollout.pace.hours
+            && window::opens_in(hours, self.scene.wall_ms).is_ok_and(|wait| wait > 0)
+        {
+            return Some(format!(
+                "the deployment {name} waits for its window {}",
+                window::describe(hours)
+            ));
         }
         let target = plan.latest.target(view, device_id);
         let reported = plan.latest.wanted.reported(view, device_id);
