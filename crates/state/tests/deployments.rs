@@ -288,6 +288,28 @@ fn rotation_keeps_the_author_and_the_pause_after_a_failure() {
 }
 
 #[test]
+fn admin_cannot_approve_their_own_rotation_also_in_a_later_revision() {
+    let mut fleet = shops(1);
+    fleet.rotate();
+    fleet.by("ann", set("shop", "1"));
+    fleet.finish(&[0], Succeeded);
+    let mut fleet = fleet.guarded(0);
+    let allowing = |fleet: &Fleet| palyra_state::approvals::Decide {
+        approval_id: fleet.it().approval_id.unwrap(),
+        allow: true,
+        ..Default::default()
+    };
+    fleet.rotate();
+    let decision = allowing(&fleet);
+    fleet.world.refuse("E2070", operator("root"), decision);
+    fleet.by("ann", set("shop", "2"));
+    let decision = allowing(&fleet);
+    fleet.world.refuse("E2070", operator("root"), decision);
+    fleet.by("bob", allowing(&fleet));
+    assert_eq!(fleet.states(), "running");
+}
+
+#[test]
 fn rotation_that_may_correct_a_failed_rotation_starts_without_a_resume() {
     let mut fleet = shops(1);
     fleet.by("ann", set("shop", "1"));

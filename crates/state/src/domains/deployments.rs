@@ -150,6 +150,10 @@ pub struct Revision {
     /// The reason for the change; may be empty.
     #[prost(string, tag = "8")]
     pub reason: String,
+    /// The operators who have changed its secrets since the last completed revision. They cannot approve it. Empty below
+    /// feature level 7.
+    #[prost(string, repeated, tag = "9")]
+    pub rotated_by: Vec<String>,
 }
 
 /// A deployment. It repeats a few small fields of its revisions, which may be large.

@@ -229,6 +229,13 @@ pub(super) fn decide(txn: &mut Txn<'_>, found: Approval, command: &Decide) -> Re
             [&it.owner.operator, &it.name, &found.id],
         ));
     }
+    // A rotation keeps the deployment's author, although another person has made the change.
+    if let (Some(link), Actor::Operator { name, .. }) = (&it.standing, txn.actor)
+        && let Some(revision) = crate::deployments::revision(txn, &link.deployment, link.revision)
+        && revision.rotated_by.contains(name)
+    {
+        return Err(Reject::new(Code::OwnRollout, [name, &it.name, &found.id]));
+    }
     if command.scope() != Scope::Once {
         return Err(check::invalid(
             "the scope",

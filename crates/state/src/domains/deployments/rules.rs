@@ -16,7 +16,7 @@ use crate::rights::{self, Kind};
 use crate::rollouts::{self, RevisionLink, Rollout, Selection, Start, State};
 use crate::tables::{DEPLOYMENTS, REVISIONS, Text};
 use crate::txn::Txn;
-use crate::{access, check, ownership, shares, vault};
+use crate::{Feature, access, check, cluster, ownership, shares, vault};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -192,6 +192,14 @@ fn revise_as_caller(
 }
 
 /// Adds a revision, which supersedes the latest one unless that is complete.
+/// The operators whose change of a secret a new revision of the deployment would be the first to complete.
+fn unfinished_rotators(txn: &Txn<'_>, deployment: &Deployment) -> Vec<String> {
+    if deployment.latest == deployment.completed {
+        return Vec::new();
+    }
+    revision(txn, &deployment.name, deployment.latest).map_or(Vec::new(), |latest| latest.rotated_by)
+}
+
 fn revise(
     txn: &mut Txn<'_>,
     mut deployment: Deployment,
@@ -212,6 +220,7 @@ fn revise(
         created_at: txn.now,
         completed_at: 0,
         reason: reason.to_owned(),
+        rotated_by: unfinished_rotators(txn, &deployment),
     };
     let detail = [
         ("revision", number.to_string()),
@@ -332,10 +341,24 @@ pub(crate) fn on_secret_changed(txn: &mut Txn<'_>, bundle: &str, secret: &str) -
             name: rollout.owner.operator.clone(),
             fingerprint: Digest::of(b"rollout"),
         };
+        let name = deployment.name.clone();
         txn.nested(&author, |txn| {
             rights::act_for(txn, Kind::Rollout, rollout.id);
             revise(txn, deployment, &old.spec, rollout.principal(txn), &reason, pause)
         })?;
+        record_rotator(txn, &name, old.number + 1)?;
+    }
+    Ok(())
+}
+
+fn record_rotator(txn: &mut Txn<'_>, name: &str, number: u32) -> Result<(), Reject> {
+    let rotator = caller(txn)?.operator;
+    if cluster::has(txn, Feature::NamedRights)
+        && let Some(mut new) = revision(txn, name, number)
+        && !new.rotated_by.contains(&rotator)
+    {
+        new.rotated_by.push(rotator);
+        txn.put(&REVISIONS, (Text(name), number), &new);
     }
     Ok(())
 }

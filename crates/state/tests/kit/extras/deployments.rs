@@ -296,6 +296,8 @@ fn samples(all: &mut Samples) {
     add(all, "record.deployment_revision.secret", &revision.secrets[0]);
     revision.secrets[0].set_at = 0;
     add(all, "record.deployment_revision", &revision);
+    revision.rotated_by = vec!["root".to_owned()];
+    add(all, "record.deployment_revision.rotated", &revision);
     let tags = [0xDF, 0xE4, palyra_state::tables::SECRETS_OF_TOOLS.key(())[0]];
     let rows = world.state.iter().filter(|(key, _)| tags.contains(&key[0]));
     all.insert(

@@ -55,11 +55,13 @@ pub(super) fn is_withdrawn(
 /// The names of the secrets that these machines may know: those that they report, and those that their labels match.
 /// A caller learns of those outside their teams too, but not their names.
 pub(crate) fn secrets_to_rotate(view: &dyn Read, devices: impl FnOnce() -> Vec<Id>) -> Vec<String> {
+    const OUTSIDE: &str = "some outside your teams (tell an admin)";
     let limit = view.teams();
     let view = view.whole();
     let mut secrets = vault::secrets(view);
     secrets.retain(super::holders::is_for_services);
-    if secrets.is_empty() {
+    // A removed secret stays on a machine that was away, which only a cluster with bundles can have.
+    if secrets.is_empty() && palyra_state::bundles::names(view).is_empty() {
         return Vec::new();
     }
     let mut machines = BTreeSet::new();
@@ -79,12 +81,17 @@ pub(crate) fn secrets_to_rotate(view: &dyn Read, devices: impl FnOnce() -> Vec<I
             || scopes.any(|scope| machines.iter().any(|machine| scope.reaches(machine)))
     });
     let mut names = BTreeSet::new();
+    for (name, serial) in reported {
+        if secrets.iter().all(|secret| secret.serial != serial) {
+            names.insert(limit.map_or(format!("{name} (removed)"), |_| OUTSIDE.to_owned()));
+        }
+    }
     for secret in secrets {
         let owners = teams::Teams::of(secret.service().map(|scope| scope.team.clone()));
         if limit.is_none_or(|own| own.covers(owners.as_ref())) {
             names.insert(secret.name);
         } else {
-            names.insert("some outside your teams (tell an admin)".to_owned());
+            names.insert(OUTSIDE.to_owned());
         }
     }
     Vec::from_iter(names)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palyra_bundle::{secret_of, set_at};
-use palyra_state::rollouts::Selection;
+use palyra_state::rollouts::{Rollout, Selection, State};
 use palyra_state::vault::ServiceScope;
 use palyra_state::{Id, Read, approvals, deployments, nodes, vault};
 
@@ -26,6 +26,11 @@ fn older_secret(revision: &deployments::Revision, Reported { report, .. }: &Repo
     Some(format!(
         "will go back to an earlier value of the secret {name}; to keep the later one, run `palyra secret set {name}`"
     ))
+}
+
+/// Whether a new revision's rollout will ask for an approval as soon as the leader has selected its nodes.
+pub(super) fn will_await_approval(view: &dyn Read, rollout: &Rollout) -> bool {
+    rollout.state() == State::Selecting && approvals::rollout_needs_approval(view, 0, true)
 }
 
 /// The warnings about the plan's latest revision.
@@ -210,7 +215,10 @@ fn delivery_note(
             latest.spec.label()
         );
     }
-    let (state, _) = super::state_of(deployment, &rollout);
+    let (mut state, _) = super::state_of(deployment, &rollout);
+    if state == super::DeploymentState::Rolling && will_await_approval(view, &rollout) {
+        state = super::DeploymentState::AwaitingApproval;
+    }
     format!(
         "revision {} of the deployment {name} has it, and is {}",
         latest.number,
