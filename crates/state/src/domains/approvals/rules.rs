@@ -1,5 +1,7 @@
 //! Applies the approval and grant commands.
 
+use palyra_types::rights::permissions::APPROVE;
+
 use super::{Action, Expire, Policy, SetPolicy, decide, grants, policy};
 use crate::access::Owner;
 use crate::reject::Reject;
@@ -11,7 +13,10 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
     match action {
         Action::CreateGrant(command) => grants::create_by_hand(txn, command),
         Action::RevokeGrant(command) => {
-            if let Some(found) = super::grant(txn, command.grant_id) {
+            // An approver may revoke any grant, so its requester need not be read.
+            if !rights::may(txn, txn.actor, APPROVE)
+                && let Some(found) = super::grant(txn, command.grant_id)
+            {
                 let requester = Owner {
                     operator: &found.requested_by,
                     token: &rights::token_of(txn, rights::Kind::Grant, found.id),
