@@ -7,6 +7,7 @@
 //! download appears under its name only after its digest has matched; all transfers of a handle share one rate limit.
 
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
@@ -25,7 +26,7 @@ mod rate;
 mod source;
 mod upload;
 
-pub use download::discard_partial;
+pub use download::{discard_partial, partial_size};
 pub use rate::Rate;
 pub use source::Source;
 
@@ -242,7 +243,32 @@ impl Transfers {
         mode: u32,
         progress: OnProgress<'_>,
     ) -> Result<(), Error> {
-        Box::pin(download::run(self, file, holder, path, mode, progress)).await
+        Box::pin(download::run(self, file, holder, None, path, mode, progress)).await
+    }
+
+    /// Like [`Transfers::download`], but fetches only these ranges, in one request, and writes them one after the other.
+    /// They must be in ascending order. No digest covers a part of a blob, so the caller must check the bytes.
+    ///
+    /// # Errors
+    /// See [`Transfers::download`]. A replica of release 0.4 refuses the request.
+    pub async fn download_ranges(
+        &self,
+        file: &FileRef,
+        holder: &Holder,
+        ranges: &[Range<u64>],
+        path: &Path,
+        progress: OnProgress<'_>,
+    ) -> Result<(), Error> {
+        Box::pin(download::run(
+            self,
+            file,
+            holder,
+            Some(ranges),
+            path,
+            0o666,
+            progress,
+        ))
+        .await
     }
 
     fn pool(&self) -> Option<Pool> {

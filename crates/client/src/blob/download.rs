@@ -5,14 +5,16 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write as _};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::digest::Context;
 use palyra_host::files::{self, Folder, Mode};
-use palyra_proto::stream::v1::{GetBlob, hello};
-use tokio::io::AsyncReadExt as _;
+use palyra_proto::stream::v1::{ByteRanges, GetBlob, hello};
+use prost::Message as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
@@ -38,6 +40,40 @@ pub fn discard_partial(file: &FileRef, path: &Path) {
     let _ = fs::remove_file(partial_path(file, path));
 }
 
+/// The number of bytes that an unfinished download of `file` to `path` has left.
+#[must_use]
+pub fn partial_size(file: &FileRef, path: &Path) -> u64 {
+    fs::metadata(partial_path(file, path)).map_or(0, |found| found.len())
+}
+
+/// The request for `ranges`, without their first `received` bytes.
+fn remaining(ranges: &[Range<u64>], mut received: u64) -> ByteRanges {
+    let mut steps = Vec::new();
+    let mut end = 0;
+    for range in ranges {
+        let skipped = received.min(range.end.saturating_sub(range.start));
+        received -= skipped;
+        let start = range.start + skipped;
+        if start < range.end {
+            steps.extend([start.wrapping_sub(end), range.end - start]);
+            end = range.end;
+        }
+    }
+    ByteRanges { steps }
+}
+
+/// Describes the ranges as a file of their own, which names their partial file and measures their progress.
+fn file_of(blob: &FileRef, ranges: &[Range<u64>]) -> FileRef {
+    let request = remaining(ranges, 0);
+    FileRef {
+        name: blob.name.clone(),
+        digest: hex::encode(palyra_pki::sha256(
+            &[blob.digest.as_bytes(), &request.encode_to_vec()].concat(),
+        )),
+        size: request.steps.iter().skip(1).step_by(2).sum(),
+    }
+}
+
 fn partial_path(file: &FileRef, path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().as_encoded_bytes();
     let key = palyra_pki::sha256(&[file.digest.as_bytes(), &file.size.to_be_bytes(), name].concat());
@@ -46,13 +82,15 @@ fn partial_path(file: &FileRef, path: &Path) -> PathBuf {
 
 pub(super) async fn run(
     transfers: &Transfers,
-    file: &FileRef,
+    blob: &FileRef,
     holder: &Holder,
+    ranges: Option<&[Range<u64>]>,
     path: &Path,
     mode: u32,
     progress: OnProgress<'_>,
 ) -> Result<(), Error> {
-    let expected = parse_digest(&file.digest)?;
+    let expected = parse_digest(&blob.digest)?;
+    let file = &ranges.map_or_else(|| blob.clone(), |ranges| file_of(blob, ranges));
     let (shown, partial_path) = (path.display().to_string(), partial_path(file, path));
     let failed = |error: io::Error| file_error("write", &shown, &error);
     let mut attempts = Attempts::new(transfers, &file.name, file.size);
@@ -62,6 +100,7 @@ pub(super) async fn run(
         let download = Download {
             transfers,
             file,
+            ranges,
             shown: &shown,
             progress,
         };
@@ -71,7 +110,9 @@ pub(super) async fn run(
             offset: 0,
         };
         let received = download.fetch(&partial, request, &mut attempts).await.map(finish);
-        let is_good = received.as_ref().is_ok_and(|digest| *digest == expected);
+        let is_good = received
+            .as_ref()
+            .is_ok_and(|digest| ranges.is_some() || *digest == expected);
         let may_resume = received.as_ref().is_err_and(is_transient);
         let (from, to) = (partial_path.clone(), path.to_owned());
         let ended = joined(spawn_blocking(move || {
@@ -147,6 +188,8 @@ fn publish(partial: &File, from: &Path, to: &Path) -> io::Result<()> {
 struct Download<'a> {
     transfers: &'a Transfers,
     file: &'a FileRef,
+    /// The parts of the blob that make up `file`, unless that is the whole blob.
+    ranges: Option<&'a [Range<u64>]>,
     shown: &'a str,
     progress: OnProgress<'a>,
 }
@@ -177,13 +220,23 @@ impl Download<'_> {
         let hasher = kept.hash(size, self.progress).await?;
         let mut sink = Sink::new(partial, hasher, kept.size());
         while sink.position < size {
-            request.offset = sink.position;
-            let (tls, welcome) = attempts.open(hello::Body::Get(request.clone())).await?;
-            if (welcome.size, welcome.offset) != (size, sink.position) {
-                let cause = format!("the replica offers bytes {} to {}", welcome.offset, welcome.size);
-                return Err(mismatch(self.file, attempts.address(), &cause));
-            }
-            if let Err(broken) = self.receive(tls, &mut sink).await {
+            let received = match self.ranges {
+                Some(ranges) => {
+                    let (tls, _) = attempts.open(hello::Body::GetRanges(request.clone())).await?;
+                    self.receive_ranges(tls, ranges, &mut sink).await
+                }
+                None => {
+                    request.offset = sink.position;
+                    let (tls, welcome) = attempts.open(hello::Body::Get(request.clone())).await?;
+                    if (welcome.size, welcome.offset) != (size, sink.position) {
+                        let cause =
+                            format!("the replica offers bytes {} to {}", welcome.offset, welcome.size);
+                        return Err(mismatch(self.file, attempts.address(), &cause));
+                    }
+                    self.receive(tls, &mut sink).await
+                }
+            };
+            if let Err(broken) = received {
                 attempts.failed(broken, sink.position)?;
                 sink.write().await.map_err(failed)?;
                 self.report(Stage::Retrying, sink.position);
@@ -191,6 +244,21 @@ impl Download<'_> {
         }
         self.report(Stage::Storing, size);
         sink.finish().await.map_err(failed)
+    }
+
+    async fn receive_ranges(
+        &self,
+        mut tls: Box<Tls>,
+        ranges: &[Range<u64>],
+        sink: &mut Sink,
+    ) -> Result<(), Broken> {
+        let request = remaining(ranges, sink.position).encode_to_vec();
+        let length = u32::try_from(request.len()).unwrap_or(u32::MAX);
+        for part in [&length.to_be_bytes()[..], &request].concat().chunks(4096) {
+            unstalled(tls.write_all(part)).await?;
+        }
+        unstalled(tls.flush()).await?;
+        self.receive(tls, sink).await
     }
 
     async fn receive(&self, mut tls: Box<Tls>, sink: &mut Sink) -> Result<(), Broken> {

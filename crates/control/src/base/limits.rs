@@ -176,6 +176,8 @@ pub const BLOB_UPLOAD_BYTES: (u64, u64) = (64 << 30, palyra_state::blobs::SIZE_M
 pub const STREAM_BUFFER: usize = 64 * 1024;
 /// The maximum size of the first message on a stream connection, in bytes.
 pub const STREAM_HELLO: usize = 4096;
+/// The largest list of ranges in a download, in bytes. That is enough for every other piece of the largest bundle.
+pub const BLOB_RANGES: usize = 2 << 20;
 /// The limit on model calls that this replica relays: (total, per caller).
 pub const MODEL_CALLS: (u64, u64) = (1_024, 768);
 /// The limit on the bytes of model requests and responses in memory: (total, per caller).

@@ -64,7 +64,7 @@ impl Control {
         let slot = self.pools().blob_transfers.take(self.holder_of(&caller))?;
         let mut bytes = self.pools().blob_upload_bytes.permit(self.holder_of(&caller));
         let (holder, digest, size, may_skip) = match request {
-            TransferRequest::Get(get) => {
+            TransferRequest::Get(get) | TransferRequest::GetRanges(get) => {
                 let (holder, digest) = Control::parse_blob(&caller, &get.digest, get.holder.as_ref())?;
                 let blob = own.may_read(&caller, &holder, digest).await?;
                 (holder, digest, blob.size, true)

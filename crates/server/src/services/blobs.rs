@@ -126,12 +126,19 @@ impl Store {
             (Ok(transfer), TransferRequest::Put(_)) => {
                 unless_ended(transfer, self.serve_put(transfer, &mut pipe)).await
             }
-            (Ok(transfer), TransferRequest::Get(get)) => {
-                match unless_ended(transfer, self.start_get(transfer, get.offset, &mut pipe)).await {
+            (Ok(transfer), TransferRequest::Get(get) | TransferRequest::GetRanges(get)) => {
+                let has_ranges = matches!(request, TransferRequest::GetRanges(_));
+                let offset = if has_ranges { 0 } else { get.offset };
+                match unless_ended(transfer, self.start_get(transfer, offset, &mut pipe)).await {
                     Ok(mut download) => {
-                        let sending = download.send_all(&mut pipe, &self.counts.to_clients);
+                        let counter = &self.counts.to_clients;
+                        let sent = if has_ranges {
+                            unless_ended(transfer, download.send_ranges(&mut pipe, counter)).await
+                        } else {
+                            unless_ended(transfer, download.send_all(&mut pipe, counter)).await
+                        };
                         // The client would take a refusal for bytes of the blob. It learns the cause when it resumes.
-                        if unless_ended(transfer, sending).await.is_err() {
+                        if sent.is_err() {
                             return drop(pipe);
                         }
                         Ok(())
@@ -153,6 +160,14 @@ impl BlobStore for Store {
 
     fn read(&self, digest: &Digest) -> Option<Vec<u8>> {
         std::fs::read(self.dir.path_of(digest)).ok()
+    }
+
+    fn read_last(&self, digest: &Digest, length: u64) -> Option<Vec<u8>> {
+        let file = std::fs::File::open(self.dir.path_of(digest)).ok()?;
+        let start = file.metadata().ok()?.len().checked_sub(length)?;
+        let mut bytes = vec![0; usize::try_from(length).ok()?];
+        std::os::unix::fs::FileExt::read_exact_at(&file, &mut bytes, start).ok()?;
+        Some(bytes)
     }
 
     fn report(&self) -> BlobReport {

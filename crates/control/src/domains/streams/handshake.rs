@@ -48,17 +48,44 @@ impl Control {
                 }
                 Err(error) => error,
             },
-            Ok(Body::Get(get)) => match self.blob_store() {
-                Some(store) => return store.serve(peer, source, TransferRequest::Get(get), pipe).await,
-                None => Error::Unavailable { leader_hint: None },
-            },
-            Ok(Body::Put(put)) => match self.blob_store() {
-                Some(store) => return store.serve(peer, source, TransferRequest::Put(put), pipe).await,
-                None => Error::Unavailable { leader_hint: None },
-            },
+            Ok(Body::Get(get)) => {
+                return self
+                    .serve_transfer(peer, source, TransferRequest::Get(get), pipe)
+                    .await;
+            }
+            Ok(Body::GetRanges(get)) => {
+                return self
+                    .serve_transfer(peer, source, TransferRequest::GetRanges(get), pipe)
+                    .await;
+            }
+            Ok(Body::Put(put)) => {
+                return self
+                    .serve_transfer(peer, source, TransferRequest::Put(put), pipe)
+                    .await;
+            }
             Err(error) => error,
         };
-        if self.send(&mut pipe, &self.stream_refusal(&error)).await.is_ok() {
+        self.refuse_stream(pipe, &error).await;
+    }
+
+    async fn serve_transfer(
+        &self,
+        peer: PeerIdentity,
+        source: String,
+        request: TransferRequest,
+        pipe: Box<dyn Pipe>,
+    ) {
+        match self.blob_store() {
+            Some(store) => store.serve(peer, source, request, pipe).await,
+            None => {
+                self.refuse_stream(pipe, &Error::Unavailable { leader_hint: None })
+                    .await
+            }
+        }
+    }
+
+    async fn refuse_stream(&self, mut pipe: Box<dyn Pipe>, error: &Error) {
+        if self.send(&mut pipe, &self.stream_refusal(error)).await.is_ok() {
             let _ = platform::timeout(self.timings().call_timeout, pipe.shutdown()).await;
         }
     }

@@ -1,4 +1,4 @@
-//! [`Download`] yields a range of a blob, from this replica's file or else from a peer.
+//! [`Download`] yields one or several ranges of a blob, from this replica's file or else from a peer.
 //!
 //! It changes its source in the middle if a chunk is damaged or the peer is lost, and never yields a damaged chunk.
 
@@ -9,13 +9,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use palyra_control::{Error, Pipe, Transfer};
 
-use super::chunks::{Chunks, length_at};
+use super::chunks::{CHUNK, Chunks, length_at};
 use super::dir::{Key, REPAIR};
 use super::wire::{self, interrupted};
 use super::{Store, blocking};
 
 /// How many times a download looks for another source of one chunk.
 const SOURCES: usize = 3;
+
+/// The largest gap between two ranges that is read from a peer and discarded. A new request costs less than a larger one.
+const GAP_MAX: u64 = 16 * CHUNK;
 
 enum Source {
     File(Arc<Chunks>),
@@ -106,6 +109,51 @@ impl Download {
             wire::write(pipe, &bytes).await.map_err(interrupted)?;
             counter.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         }
+        Ok(())
+    }
+
+    /// Reads the client's ranges, and sends them. Each chunk is read once, however many ranges lie in it.
+    pub(super) async fn send_ranges(
+        &mut self,
+        pipe: &mut Box<dyn Pipe>,
+        counter: &AtomicU64,
+    ) -> Result<(), Error> {
+        let ranges = wire::ranges(pipe, self.key.size).await.map_err(interrupted)?;
+        // These bytes end at the download's position.
+        let mut read = Bytes::new();
+        let mut batch = Vec::new();
+        for mut range in ranges {
+            while !range.is_empty() {
+                if range.start >= self.range.start {
+                    wire::write(pipe, &batch).await.map_err(interrupted)?;
+                    counter.fetch_add(batch.len() as u64, Ordering::Relaxed);
+                    batch.clear();
+                    self.skip_towards(range.start).await?;
+                    read = self
+                        .next()
+                        .await?
+                        .ok_or_else(|| interrupted("the blob is too short"))?;
+                    continue;
+                }
+                let first = self.range.start - read.len() as u64;
+                let end = range.end.min(self.range.start);
+                batch.extend_from_slice(&read[(range.start - first) as usize..(end - first) as usize]);
+                range.start = end;
+            }
+        }
+        counter.fetch_add(batch.len() as u64, Ordering::Relaxed);
+        wire::write(pipe, &batch).await.map_err(interrupted)
+    }
+
+    /// Moves forward to `offset`, unless it is cheaper to read on.
+    async fn skip_towards(&mut self, offset: u64) -> Result<(), Error> {
+        if matches!(self.source, Source::Peer(_)) {
+            if offset - self.range.start <= GAP_MAX {
+                return Ok(());
+            }
+            self.source = find(&self.store, &self.key, offset).await?;
+        }
+        self.range.start = offset;
         Ok(())
     }
 }

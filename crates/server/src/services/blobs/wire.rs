@@ -1,11 +1,12 @@
 //! Frames and raw bytes on a transfer's connection (`proto/stream.proto`). Every read and write has a timeout.
 
 use std::io;
+use std::ops::Range;
 use std::time::Duration;
 
-use palyra_control::limits::STREAM_HELLO;
+use palyra_control::limits::{BLOB_RANGES, STREAM_HELLO};
 use palyra_control::{Error, Pipe, StreamRefusal};
-use palyra_proto::stream::v1::Welcome;
+use palyra_proto::stream::v1::{ByteRanges, Welcome};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -70,6 +71,31 @@ pub(super) async fn frame<M: Message + Default>(pipe: &mut Box<dyn Pipe>) -> io:
         M::decode(message.as_slice()).map_err(io::Error::other)
     };
     timeout(PEER_SILENT, reading).await?
+}
+
+/// Reads the ranges that a client wants of a blob with `size` bytes. They are in ascending order.
+pub(super) async fn ranges(pipe: &mut Box<dyn Pipe>, size: u64) -> io::Result<Vec<Range<u64>>> {
+    let length = timeout(IDLE, pipe.read_u32()).await?? as usize;
+    if length > BLOB_RANGES {
+        return Err(io::Error::other("the list of ranges is too large"));
+    }
+    let message = fill(pipe, length, &|| false)
+        .await
+        .map_err(|error| io::Error::other(error.for_log()))?;
+    let steps = ByteRanges::decode(message.as_slice())
+        .map_err(io::Error::other)?
+        .steps;
+    let mut all = Vec::new();
+    let mut end: u64 = 0;
+    for step in steps.chunks(2) {
+        let start = end.saturating_add(step[0]);
+        end = start.saturating_add(step.get(1).copied().unwrap_or(u64::MAX));
+        if end > size {
+            return Err(io::Error::other("a range is beyond the end of the blob"));
+        }
+        all.push(start..end);
+    }
+    Ok(all)
 }
 
 /// Reads a peer's next `Welcome` that is not pending. A refusal has the error kind `NotFound` if its class says so.
