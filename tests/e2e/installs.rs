@@ -12,6 +12,7 @@ use palyra_node::service::{self, AgentStatus};
 use palyra_proto::bundle::v1::PushBundleRequest;
 use palyra_proto::dispatch::v1::{DispatchInfo, InvokeRequest};
 use palyra_proto::run::v1::StartRequest;
+use palyra_testkit::Metrics;
 use palyra_tests::cluster::{Answer, Cluster, binary, eventually, output};
 use palyra_tests::node::{Agent, identity};
 use palyra_tests::worker::Shop;
@@ -242,6 +243,73 @@ async fn running_job_keeps_its_files(machine: &Machine<'_>, author: &Author) {
     fs::write(machine.dir.join("go"), "").unwrap();
     let job = machine.cluster.client().wait_dispatch(&id, 20_000).await.unwrap();
     assert_eq!(job.dispatch.unwrap().result, "42");
+}
+
+/// Bytes that do not compress, and that are the same in each run.
+fn noise(length: usize) -> Vec<u8> {
+    let blocks = (0..length / 32).map(|number| palyra_pki::sha256(&number.to_le_bytes()));
+    blocks.flatten().collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn machine_downloads_only_changes_and_falls_back_to_the_whole_archive() {
+    let cluster = Cluster::bootstrap(1);
+    let author = Author::new();
+    let machine = Machine::pair(&cluster, &author.trust(&["hello"])).await;
+    let _agent = machine.start("node", TRIAL).await;
+    let data = noise(4 << 20);
+    let pack = |version: &str| {
+        let edited = [
+            &data[..1 << 20],
+            format!("version {version}").as_bytes(),
+            &data[1 << 20..],
+        ]
+        .concat();
+        author.pack("hello", version, "compress = false", &[("data", &edited)])
+    };
+    let sent = async || {
+        let metrics = Metrics::fetch(&format!("127.0.0.1:{}", cluster.port(1, 5))).await;
+        metrics
+            .unwrap()
+            .get(r#"blob_transfer_bytes_total{direction="to_client"}"#) as usize
+    };
+    let install = async |input: &Value| {
+        let before = sent().await;
+        machine.succeeds("bundle.install", input).await;
+        sent().await - before
+    };
+    assert!(install(&machine.push(&pack("1"))).await > data.len());
+
+    // Any earlier version will do, although the cluster no longer has it.
+    let third = machine.push(&pack("3"));
+    let preview = cluster
+        .palyra(&["bundle", "install", "hello@3", "--all", "--dry-run"])
+        .ok();
+    assert!(
+        preview.out.contains("MB of 4.2 MB, on 1 node with 1"),
+        "{}",
+        preview.out
+    );
+    cluster.palyra(&["bundle", "rm", "hello@1"]).ok();
+    assert!(install(&third).await < data.len() / 20);
+
+    // The replica serves the index of version 3, so the rebuilt file is wrong. So is the whole archive, which follows.
+    let file = pack("4");
+    let fourth = machine.push(&file);
+    let blob_of = |file: &str| {
+        let digest = Bundle::open(Path::new(file)).unwrap().head().manifest().archives[0]
+            .digest
+            .clone();
+        format!("{}/blobs/{digest}", cluster.folder(1))
+    };
+    for suffix in ["", ".crc"] {
+        fs::copy(blob_of(&pack("3")) + suffix, blob_of(&file) + suffix).unwrap();
+    }
+    let before = sent().await;
+    machine
+        .refuses("bundle.install", &fourth, "is not the blob")
+        .await;
+    assert!(sent().await - before > data.len());
 }
 
 /// Makes the cluster serve any bytes as the head of `hello@version`: they are the archive of a stranger's bundle.

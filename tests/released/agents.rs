@@ -64,6 +64,64 @@ pub(crate) fn data_directory_works_with_both_agents(_: &Release, stored: &mut St
     }
 }
 
+/// A release's agent installs the archives that the current release packs, which end with an index of their pieces.
+pub(crate) fn released_agent_installs_archives_with_an_index(_: &Release, stored: &mut StoredCluster) {
+    stored.start_all(Build::Current);
+    install_versions(stored, Build::Current, &stored.hands(Build::Released));
+}
+
+/// A released replica refuses the request for the ranges of an archive.
+pub(crate) fn current_agent_downloads_whole_archives_from_released_replicas(
+    _: &Release,
+    stored: &mut StoredCluster,
+) {
+    stored.start_all(Build::Released);
+    install_versions(stored, Build::Released, &palyra_agent(stored));
+}
+
+fn install_versions(stored: &StoredCluster, replicas: Build, machine: &Hands) {
+    let operator = stored.hands(replicas);
+    let dir = stored.dir.join("large");
+    let key = text(&stored.dir.join("large-key"));
+    let made = std::process::Command::new("ssh-keygen")
+        .args(["-q", "-t", "ed25519", "-N", "", "-f", &key])
+        .status();
+    assert!(made.unwrap().success());
+    let public = std::fs::read_to_string(format!("{key}.pub")).unwrap();
+    let list = text(&stored.dir.join("large-keys.toml"));
+    std::fs::write(
+        &list,
+        format!("[[key]]\npublic_key = {:?}\nbundles = ['large']\n", public.trim()),
+    )
+    .unwrap();
+    let agent = pair(
+        &operator,
+        machine,
+        "large",
+        &["--trusted-keys", &list, "--allow-writable-keys"],
+    );
+    let data = Vec::from_iter((0..10_000_u32).flat_map(|number| palyra_pki::sha256(&number.to_le_bytes())));
+    std::fs::create_dir(&dir).unwrap();
+    std::fs::write(dir.join("data"), data).unwrap();
+    let file = text(&stored.dir.join("large.bundle"));
+    for (version, compress) in [("1", true), ("2", true), ("3", false)] {
+        let config = format!("name = 'large'\nversion = {version}\ncompress = {compress}");
+        std::fs::write(dir.join("bundle.toml"), config).unwrap();
+        let packer = stored.hands(Build::Current);
+        packer
+            .say(&["bundle", "pack", &text(&dir), "--key", &key, "--out", &file])
+            .ok();
+        operator.say(&["bundle", "push", &file]).ok();
+        operator
+            .say(&["bundle", "install", "large", "--node", "large", "--yes"])
+            .ok();
+        operator.until(&["node", "ls"], |list| {
+            item(list, "name", "large")["bundles"]["large"] == version
+        });
+    }
+    agent.stop();
+}
+
 fn palyra_agent(stored: &StoredCluster) -> Hands {
     let mut hands = stored.hands(Build::Current);
     hands.program = binary("palyra-agent");

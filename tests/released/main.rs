@@ -54,6 +54,8 @@ for_releases! {
     Programs programs::released_cli_works_with_current_cluster: v0_1 v0_2 v0_3 v0_4;
     Programs programs::current_cli_works_with_released_cluster: v0_1 v0_2 v0_3 v0_4;
     Programs agents::released_agent_stays_connected_to_current_replicas: v0_1 v0_2 v0_3 v0_4;
+    Programs agents::released_agent_installs_archives_with_an_index: v0_3 v0_4;
+    Programs agents::current_agent_downloads_whole_archives_from_released_replicas: v0_4;
     Programs agents::current_agent_stays_connected_to_released_replicas: v0_1 v0_2 v0_3 v0_4;
     Programs agents::data_directory_works_with_both_agents: v0_1 v0_2 v0_3 v0_4;
     Programs upgrade::rolling_upgrade_under_load_loses_no_jobs: v0_1 v0_2 v0_3 v0_4;

@@ -34,6 +34,7 @@ const NODE_LAYERS: &[&str] = &[
     "config",
     "network",
     "identity",
+    "survey",
     "mcp",
     "facts",
     "runner_client",

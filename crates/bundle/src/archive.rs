@@ -46,6 +46,18 @@ pub(crate) fn unpack_into(
     })
 }
 
+/// Like [`unpack`], but reads the tar stream that [`crate::pieces::Plan::rebuild`] has written.
+pub(crate) fn unpack_rebuilt(
+    verified: &Verified,
+    platform: &str,
+    from: &mut dyn Read,
+    dir: &Path,
+) -> Result<()> {
+    fill(verified, platform, dir, &mut |archive| {
+        read_entries(archive, from, Some(dir))
+    })
+}
+
 /// Like [`unpack`], but reads the bare contents of the files, in the order of the manifest.
 pub(crate) fn copy_into(verified: &Verified, platform: &str, from: &mut dyn Read, dir: &Path) -> Result<()> {
     let mut buffer = vec![0; 1 << 17];
@@ -240,7 +252,8 @@ fn unreadable(error: io::Error) -> Error {
     }
 }
 
-fn read_entries(archive: &Archive, from: &mut dyn Read, dir: Option<&Path>) -> Result<()> {
+/// Reads a tar stream without compression, and writes its files if there is a `dir`.
+pub(crate) fn read_entries(archive: &Archive, from: &mut dyn Read, dir: Option<&Path>) -> Result<()> {
     let mut expected: BTreeMap<&str, &FileEntry> = archive
         .files
         .iter()

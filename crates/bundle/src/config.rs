@@ -183,18 +183,18 @@ impl Config {
 }
 
 impl Manifest {
-    /// The names of the credentials that the services use.
+    /// The names of the credentials that the services and system files use.
     #[must_use]
     pub fn credentials(&self) -> BTreeSet<String> {
-        self.services.iter().flat_map(|it| it.secrets.clone()).collect()
+        let of_services = self.services.iter().flat_map(|service| &service.secrets);
+        let of_files = self.system_files.iter().flat_map(|file| &file.secrets);
+        of_services.chain(of_files).cloned().collect()
     }
 
     pub(crate) fn check_credentials(&self) -> Result<(), String> {
         let all = self.credentials();
         (all.len() <= CREDENTIALS && all.iter().all(|it| is_word(it)))
             .then_some(())
-            .ok_or_else(|| {
-                format!("the services can have {CREDENTIALS} `secrets`, with names of a-z 0-9 _ -")
-            })
+            .ok_or_else(|| format!("a bundle can have {CREDENTIALS} `secrets`, with names of a-z 0-9 _ -"))
     }
 }

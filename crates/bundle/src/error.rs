@@ -45,9 +45,11 @@ pub mod code {
     pub const UNFINISHED: &str = "N1277";
     /// The root runner could not start the services of a version.
     pub const NOT_STARTED: &str = "N1278";
+    /// The root runner has ended a trial by itself.
+    pub const UNDONE: &str = "N1279";
     /// The bundle needs root, and its signers may not act as root.
     pub const ROOT: &str = "N1323";
-    /// The bundle has services, and its signers may not sign any.
+    /// The bundle has services, containers or devices that are not granted to its signers.
     pub const SERVICES: &str = "N1324";
 }
 

@@ -3,17 +3,22 @@
 //! An author reads a directory as a [`Source`], packs it, and signs the [`Manifest`] with [`sign`]. The manifest and
 //! its signatures are the [`Head`]. A [`Bundle`] file holds the head and one archive for each platform. A machine
 //! checks the head against its owner's [`Trust`], which returns the [`Verified`] value that [`unpack`] requires.
-//! The [`Store`] holds the installed versions, and [`life`] decides what happens to them.
+//! The [`Store`] holds the installed versions, and [`life`] decides what happens to them. With [`pieces`], a machine
+//! downloads only the parts of an archive that it lacks.
 //!
 //! Invariants: only [`Trust::verify`] creates a [`Verified`]; [`unpack`] writes only the paths that the signed manifest
 //! lists, inside its directory, and never more bytes than the manifest states; every link leads to one of those paths.
 
+pub mod image;
 pub mod life;
 pub mod output;
+pub mod pieces;
 pub mod store;
+pub mod system_file;
 
 mod archive;
 mod config;
+mod container;
 mod error;
 mod extract;
 mod file;
@@ -34,6 +39,7 @@ mod trust;
 
 pub use archive::{CAPABILITIES_FILE, TOOLS_FILE, check_archive, check_files, unpack};
 pub use config::{Config, Delivery, Rules, secret_of, set_at, source};
+pub use container::Mounted;
 pub use error::{Error, Result, code};
 pub use file::{Bundle, HEAD_MAX, Head, SIGNATURES_MAX};
 pub use manifest::{Archive, FILES_MAX, FORMAT, FileEntry, Link, MANIFEST_MAX, Manifest, Mode, UNPACKED_MAX};
@@ -46,7 +52,8 @@ pub use source::Source;
 pub use sshsig::{NAMESPACE, PublicKey, Signature};
 pub use state::{Release, State, Unpacked};
 pub use store::{Files, Installed, Store};
-pub use template::{Syntax, Template, Variable};
+pub use system_file::SystemFile;
+pub use template::{Syntax, Template, Variable, with_settings};
 pub use trial::{Failure, Trial};
 pub use trust::{Trust, Verified};
 

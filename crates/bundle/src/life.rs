@@ -8,6 +8,7 @@
 //! | `chores` | the steps that bring the disk and the root runner in line with the [`State`], and their retries |
 //! | `rollback` | the retries of a rollback that has failed before its commit |
 //! | `proof` | whether a version passes its trial, and whether the way back works |
+//! | `reach` | whether a change has cut the machine off |
 //! | `watch` | the condition that the machine reports between changes |
 //! | [`switch`] | the root runner's half, which cannot trust the agent's: the order of stops, data copies and starts |
 //!
@@ -22,6 +23,7 @@ mod chores;
 mod finding;
 mod messages;
 mod proof;
+mod reach;
 mod rollback;
 pub mod switch;
 mod watch;
@@ -66,6 +68,7 @@ pub struct Life {
     queue: VecDeque<Job>,
     /// The withdrawn secrets that wait for the end of a job.
     to_withdraw: BTreeSet<String>,
+    needed_secrets: Option<reach::NeededSecrets>,
     /// The secrets that the root runner still has after the loss of the agent's state.
     orphaned_secrets: BTreeSet<String>,
     /// Whether an [`Effect::Run`] has not been answered.
@@ -197,7 +200,7 @@ impl Life {
             .filter(|profile| profile.digest == running.release.digest)
     }
 
-    /// Likewise, if that version has services or a trial's check.
+    /// Likewise, if that version has a trial.
     fn watched_profile(&self) -> Option<&Profile> {
         self.running_profile().filter(|profile| profile.trial.is_some())
     }
@@ -242,12 +245,12 @@ impl Life {
 
     /// Each report is an entry in the cluster's log, so the quick steps of a change share one.
     fn is_worth_reporting(&self, next: &Effect) -> bool {
-        let has_services = self
+        let changes_system = self
             .profile
             .as_ref()
-            .is_some_and(|profile| !profile.services.is_empty());
+            .is_some_and(|profile| !profile.services.is_empty() || profile.has_system_files);
         match next {
-            Effect::Run(Action::Activate(_)) => has_services,
+            Effect::Run(Action::Activate(_) | Action::Rehearse(_)) => changes_system,
             Effect::Run(_) => false,
             _ => true,
         }
@@ -268,6 +271,7 @@ impl Life {
             .or(damage)
             .or(self.difference.clone())
             .or_else(|| self.failed_cleanup())
+            .or_else(|| Some(self.needed_secrets.as_ref()?.problem.clone()))
             .unwrap_or_default();
         if let Some(health) = health {
             report.condition = Some(health.condition);

@@ -6,14 +6,17 @@
 use serde::{Deserialize, Serialize};
 
 use crate::names::{ANY, check_name, check_paths, is_word};
-use crate::{AGENT, Error, KEYS, Result, Rules, Service, Trial, Version, code, links, service};
+use crate::{
+    AGENT, Error, KEYS, Result, Rules, Service, SystemFile, Trial, Version, code, links, service, system_file,
+};
 
 /// The format number of a bundle that every release reads.
 pub const FORMAT: u32 = 1;
 /// The format number of a bundle with links, build metadata, a trial, services or settings. Earlier releases
 /// refuse it.
 const FORMAT_2: u32 = 2;
-/// The format number of a bundle with templates, an order of services, shared logs or a copy of its data.
+/// The format number of a bundle with containers, system files, templates, limits, an order of services, shared logs,
+/// a copy of its data or a trial that dials the cluster.
 const FORMAT_3: u32 = 3;
 /// The largest manifest, in bytes.
 pub const MANIFEST_MAX: usize = 4 << 20;
@@ -44,12 +47,15 @@ pub struct Manifest {
     pub capabilities: String,
     /// The `[[tools]]` entries for a worker, as TOML. May be empty.
     pub tools: String,
-    /// The test that the version must pass before a machine keeps it. A bundle with services has one.
+    /// The test that the version must pass before a machine keeps it. A bundle with services or system files has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Trial>,
     /// The programs that systemd keeps running.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<Service>,
+    /// The files that the bundle owns outside of its directory.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub system_files: Vec<SystemFile>,
     /// The settings that a deployment may give.
     #[serde(default, skip_serializing_if = "Rules::is_empty")]
     pub settings: Rules,
@@ -209,6 +215,12 @@ impl Manifest {
         self.trial.as_ref().is_some_and(|trial| trial.restore_data)
     }
 
+    /// Whether a trial of this version needs a new connection to the cluster.
+    #[must_use]
+    pub fn reaches_cluster(&self) -> bool {
+        self.trial.as_ref().is_some_and(|trial| trial.reaches_cluster)
+    }
+
     /// Whether the machine's root runner needs its own copy of the bundle.
     #[must_use]
     pub fn needs_runner(&self) -> bool {
@@ -218,6 +230,11 @@ impl Manifest {
     /// Whether the bundle needs signers who may act as root.
     #[must_use]
     pub fn needs_root(&self) -> bool {
+        self.runs_as_root() || !self.system_files.is_empty()
+    }
+
+    /// Whether the bundle needs more of root than its system files.
+    pub(crate) fn runs_as_root(&self) -> bool {
         let is_standard = |name: &str| {
             ["service.", "logs.", "packages.", "machine."]
                 .iter()
@@ -244,7 +261,11 @@ impl Manifest {
 
     pub(crate) fn lowest_format(&self) -> u32 {
         let has_links = self.archives.iter().any(|archive| !archive.links.is_empty());
-        if self.restores_data() || self.services.iter().any(Service::needs_format_3) {
+        let has_newer_trial = self.restores_data() || self.reaches_cluster();
+        if has_newer_trial
+            || !self.system_files.is_empty()
+            || self.services.iter().any(Service::needs_format_3)
+        {
             FORMAT_3
         } else if has_links || self.version.has_build() || self.trial.is_some() || !self.settings.is_empty() {
             FORMAT_2
@@ -337,16 +358,20 @@ impl Manifest {
         service::validate(self)?;
         self.check_credentials()?;
         self.settings.validate()?;
+        system_file::validate(self)?;
         if !self.settings.is_empty() && [AGENT, KEYS].contains(&self.name.as_str()) {
             return Err(format!("{} cannot have [settings]", self.name));
         }
         match &self.trial {
             Some(_) if [AGENT, KEYS].contains(&self.name.as_str()) => {
-                return Err(format!("{} can have neither [trial] nor services", self.name));
+                return Err(format!(
+                    "{} can have neither [trial] nor services nor [[file]] entries",
+                    self.name
+                ));
             }
-            Some(trial) => trial.validate(&self.check_names(), !self.services.is_empty())?,
-            None if self.services.is_empty() => {}
-            None => return Err("a bundle with services needs a trial".to_owned()),
+            Some(trial) => trial.validate(self)?,
+            None if self.services.is_empty() && self.system_files.is_empty() => {}
+            None => return Err("a bundle with services or system files needs a trial".to_owned()),
         }
         if self.description.len() > DESCRIPTION_MAX || self.description.contains(char::is_control) {
             return Err(format!(

@@ -152,3 +152,17 @@ pub(crate) fn check_paths(paths: &mut dyn Iterator<Item = &str>) -> Result<(), S
     }
     Ok(())
 }
+
+/// Whether `path` is an absolute path in its plainest form, of characters that need no quotes anywhere.
+pub(crate) fn is_system_path(path: &str) -> bool {
+    let is_name = |name: &str| {
+        !["", ".", ".."].contains(&name)
+            && name
+                .chars()
+                .all(|character| character.is_alphanumeric() || "._-+@=~".contains(character))
+    };
+    path.len() <= PATH_MAX
+        && path
+            .strip_prefix('/')
+            .is_some_and(|rest| rest.split('/').all(is_name))
+}

@@ -29,20 +29,27 @@ pub(crate) fn read_header(from: &mut dyn Read) -> io::Result<Option<Entry>> {
         return Ok(None);
     }
     // The library's errors quote the header's bytes.
-    decode(header)
+    decode(&header)
         .map(Some)
         .ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "a tar header is invalid"))
 }
 
-fn decode(mut header: Header) -> Option<Entry> {
-    let stored = header.cksum().ok()?;
-    header.set_cksum();
-    (header.cksum().ok()? == stored).then_some(Entry {
+fn decode(header: &Header) -> Option<Entry> {
+    Some(Entry {
+        size: announced_contents(header.as_bytes())?.0,
         path: String::from_utf8(header.path_bytes().into_owned()).ok()?,
-        size: header.entry_size().ok()?,
         mode: header.mode().ok()?,
         kind: header.entry_type(),
     })
+}
+
+/// If `record` is a tar header of any kind, returns the size of the contents after it, and whether they are a file's.
+pub(crate) fn announced_contents(record: &[u8; RECORD as usize]) -> Option<(u64, bool)> {
+    let mut header = Header::from_byte_slice(record).clone();
+    let stored = header.cksum().ok()?;
+    header.set_cksum();
+    let size = header.entry_size().ok()?;
+    (header.cksum().ok()? == stored).then_some((size, header.entry_type().is_file()))
 }
 
 /// Returns the zeros that follow `size` bytes of content.

@@ -93,6 +93,11 @@ impl Rule {
         Ok(schema)
     }
 
+    /// Whether the rule excludes arbitrary text.
+    pub(crate) fn is_bounded(&self) -> bool {
+        self.one_of.is_some() || self.pattern.is_some() || self.kind != Some(Type::String)
+    }
+
     /// Returns an allowed value in its own type. A command line gives numbers as text, and YAML gives text as numbers,
     /// so both are accepted.
     ///

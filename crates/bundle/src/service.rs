@@ -1,4 +1,4 @@
-//! [`Service`]: a program of a bundle that systemd keeps running.
+//! [`Service`]: a program or container of a bundle that systemd keeps running.
 //!
 //! Invariant: no text of a valid service has a control character. Root writes this text into a unit file, although its
 //! signer may not act as root.
@@ -24,7 +24,11 @@ pub struct Service {
     /// The name, which is unique in the bundle.
     pub name: String,
     /// A file of the bundle such as `./serve`, an absolute path, or a name to look up in the usual `PATH`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub program: String,
+    /// In place of `program`: the path of a saved container image. The bundle has it as an [`crate::image::Image`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub image: String,
     /// The arguments.
     #[serde(default)]
     pub args: Vec<String>,
@@ -52,6 +56,27 @@ pub struct Service {
     /// Whether the service's output may leave the machine, with a failure and through `logs.read`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub share_logs: bool,
+    /// The limit on memory, such as `256M`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<serde_json::Value>,
+    /// The limit on processor time, in cores.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpus: Option<serde_json::Value>,
+    /// Replaces the entrypoint of a container's image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub entrypoint: Option<Vec<String>>,
+    /// Replaces the user of a container's image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// A further path at which a container sees its state directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<String>,
+    /// For paths in a container, the bundle's file or directory, or the `{CREDENTIAL}`, that is mounted there.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub mounts: BTreeMap<String, String>,
+    /// The machine's devices that a container gets. The owner must list them for the signers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<String>,
 }
 
 /// A TCP port of a service.
@@ -104,7 +129,9 @@ impl Service {
     }
 
     pub(crate) fn needs_format_3(&self) -> bool {
-        !self.after.is_empty() || self.ready_port.is_some() || !self.templates.is_empty() || self.share_logs
+        let is_ordered = !self.after.is_empty() || self.ready_port.is_some();
+        let is_limited = self.memory.is_some() || self.cpus.is_some();
+        is_ordered || is_limited || self.is_container() || !self.templates.is_empty() || self.share_logs
     }
 
     /// Fills a template with the defaults of the settings, and a word for every other value, to find its mistakes.
@@ -131,11 +158,16 @@ impl Service {
             .iter()
             .chain(&self.groups)
             .chain(&self.data_paths)
-            .chain(&self.after);
+            .chain(&self.after)
+            .chain(self.entrypoint.iter().flatten())
+            .chain(&self.user)
+            .chain(&self.devices);
         lists
             .chain(self.env.keys())
             .chain(self.env.values())
-            .chain([&self.program])
+            .chain(self.mounts.keys())
+            .chain(self.mounts.values())
+            .chain([&self.program, &self.image])
     }
 
     fn validate(&self, manifest: &Manifest) -> Result<(), String> {
@@ -149,18 +181,6 @@ impl Service {
             Err(format!(
                 "{name:?} in `env` is not the name of a variable, or starts with PALYRA_"
             ))
-        } else if self.program.is_empty() || self.program.contains(['$', '\'', '"', '\\']) {
-            Err("`program` must be a path without quotes, $ or a backslash".to_owned())
-        } else if let Some(path) = self.own_program()
-            && let Some(archive) = manifest
-                .archives
-                .iter()
-                .find(|archive| !has_program(archive, path))
-        {
-            Err(format!(
-                "the files for {} lack the executable file {}",
-                archive.platform, self.program
-            ))
         } else if self
             .ready_port
             .as_ref()
@@ -171,7 +191,30 @@ impl Service {
                     .to_owned(),
             )
         } else {
+            if self.is_container() {
+                self.validate_container(manifest)?;
+            } else {
+                self.validate_program(&manifest.archives)?;
+            }
+            self.validate_limits()?;
             self.validate_templates(&manifest.archives)
+        }
+    }
+
+    fn validate_program(&self, archives: &[Archive]) -> Result<(), String> {
+        if self.program.is_empty() {
+            Err("it needs a `program` or an `image`".to_owned())
+        } else if self.program.contains(['$', '\'', '"', '\\']) {
+            Err("`program` must be a path without quotes, $ or a backslash".to_owned())
+        } else if let Some(path) = self.own_program()
+            && let Some(archive) = archives.iter().find(|archive| !has_program(archive, path))
+        {
+            Err(format!(
+                "the files for {} lack the executable file {}",
+                archive.platform, self.program
+            ))
+        } else {
+            self.refuse_container_keys()
         }
     }
 

@@ -3,48 +3,26 @@
 //! Invariant: the archives and the manifest depend only on `bundle.toml` and on the files' paths, contents and execute
 //! permission, and on the links' targets. Times, owners and the order of directory entries have no effect.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod config;
+mod images;
+mod listing;
+mod texts;
+
+use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
-use flate2::Compression;
-use flate2::write::GzEncoder;
-use serde::Deserialize;
-use toml::{Table, Value};
-
-use crate::archive::{PYTHON_CACHE, is_executable, unpack_into};
-use crate::names::{RESERVED, check_paths, normalise_platform};
-use crate::records::{END, Hashing, header, write_entry};
-use crate::trial::TrialTable;
-use crate::{
-    ANY, Archive, Bundle, Error, FILES_MAX, FORMAT, FileEntry, Head, Link, Manifest, Mode, Result, Scratch,
-    Service, Version, code, links, pem,
-};
+use self::config::Config;
+use self::listing::{Found, LeftOut, Remarks, list};
+use crate::archive::{PYTHON_CACHE, unpack_into};
+use crate::image::import::Member;
+use crate::names::check_paths;
+use crate::pieces::ArchiveWriter;
+use crate::records::Hashing;
+use crate::{Archive, Bundle, Error, FileEntry, Head, Manifest, Result, Scratch, Version, code, links};
 
 const CONFIG: &str = "bundle.toml";
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Config {
-    name: String,
-    version: Value,
-    #[serde(default)]
-    description: String,
-    compress: Option<bool>,
-    #[serde(default)]
-    exclude: Vec<String>,
-    platforms: Option<Table>,
-    capability: Option<Value>,
-    mcp: Option<Value>,
-    check: Option<Value>,
-    tools: Option<Value>,
-    trial: Option<TrialTable>,
-    #[serde(default)]
-    service: Vec<Service>,
-    #[serde(default)]
-    settings: crate::Rules,
-}
 
 /// A directory that is ready to be packed.
 #[derive(Debug)]
@@ -52,40 +30,27 @@ pub struct Source {
     /// The manifest. Its digests are placeholders until [`Source::pack`] has run.
     manifest: Manifest,
     /// The location of each file, in the order of the manifest's archives and files.
-    locations: Vec<Vec<PathBuf>>,
+    locations: Vec<Vec<Location>>,
     remarks: Remarks,
 }
 
-/// The entries of all platforms that the author must hear about.
-#[derive(Debug, Default)]
-struct Remarks {
-    left_out: BTreeSet<PathBuf>,
-    /// The files with a private key, which are refused.
-    keys: BTreeSet<PathBuf>,
-    /// The source code and documentation with a private key, which are packed.
-    quoted_keys: BTreeSet<PathBuf>,
+/// Where the contents of a file come from.
+#[derive(Debug)]
+pub(crate) enum Location {
+    File(PathBuf),
+    Layer(Member),
+    Bytes(Vec<u8>),
 }
 
-/// The files that are left out without a remark.
-struct LeftOut {
-    /// `bundle.toml` and the output.
-    own: [Option<PathBuf>; 2],
-    /// The patterns of `exclude`, for paths inside the bundle.
-    patterns: Vec<glob::Pattern>,
-}
-
-impl LeftOut {
-    fn covers(&self, location: PathBuf, path: &str) -> bool {
-        let options = glob::MatchOptions {
-            require_literal_separator: true,
-            ..glob::MatchOptions::new()
-        };
-        self.own.contains(&Some(location)) || self.patterns.iter().any(|it| it.matches_with(path, options))
+impl Location {
+    fn open(&self) -> io::Result<Box<dyn Read + '_>> {
+        Ok(match self {
+            Location::File(path) => Box::new(BufReader::new(File::open(path)?)),
+            Location::Layer(member) => member.open()?,
+            Location::Bytes(bytes) => Box::new(bytes.as_slice()),
+        })
     }
 }
-
-/// The files of one platform with their locations, and its links.
-type Found = (Vec<(FileEntry, PathBuf)>, Vec<Link>);
 
 impl Source {
     /// Reads `bundle.toml` in `dir`, and lists the files. `out` is the bundle file to be written, which is left out.
@@ -114,15 +79,27 @@ impl Source {
         if manifest.name == crate::KEYS {
             crate::Trust::read(&dir.join(crate::KEYS_FILE))?;
         }
+        let platforms = config.platforms().map_err(invalid)?;
+        let mut own = vec![path.clone()];
+        own.extend(out.map(Path::to_owned));
+        own.extend(images::paths(&manifest, dir, &platforms));
         let left_out = LeftOut {
-            own: [Some(path.as_path()), out].map(|path| fs::canonicalize(path?).ok()),
+            own: own
+                .iter()
+                .filter_map(|path| fs::canonicalize(path).ok())
+                .collect(),
             patterns: config.patterns().map_err(invalid)?,
         };
         let (mut locations, mut remarks, mut refused) = (Vec::new(), Remarks::default(), BTreeSet::new());
-        for (platform, directories) in config.platforms().map_err(invalid)? {
+        for (mut platform, directories) in platforms {
             let mut found = Found::default();
-            for directory in directories {
-                list(&dir.join(directory), "", &left_out, &mut found, &mut remarks)?;
+            let directories = Vec::from_iter(directories.iter().map(|directory| dir.join(directory)));
+            if manifest.has_containers() {
+                let listed = config.has_platforms().then_some(platform.as_str());
+                platform = images::add(&manifest, listed, &directories, &mut found, &mut remarks)?;
+            }
+            for directory in &directories {
+                list(directory, "", &left_out, &mut found, &mut remarks)?;
             }
             found.0.sort_by(|a, b| a.0.path.cmp(&b.0.path));
             found.1.sort_by(|a, b| a.path.cmp(&b.path));
@@ -155,7 +132,7 @@ impl Source {
         }
         manifest.format = manifest.lowest_format();
         manifest.check().map_err(invalid)?;
-        check_templates(&manifest, &locations)?;
+        texts::check(&manifest, &locations, &mut remarks)?;
         Ok(Source {
             manifest,
             locations,
@@ -197,7 +174,12 @@ impl Source {
                 format!("Some features of this bundle need Palyra {release} or later on the nodes.")
             }),
         ];
-        notes.into_iter().flatten().collect()
+        let warnings = self
+            .remarks
+            .warnings
+            .iter()
+            .map(|text| format!("warning: {text}"));
+        warnings.chain(notes.into_iter().flatten()).collect()
     }
 
     /// The manifest. Its digests are valid only after [`Source::pack`].
@@ -215,17 +197,9 @@ impl Source {
             let path = scratch.path().join(archive.file_name());
             let failed = |error: io::Error| Error::io("write", &path, &error);
             let mut file = BufWriter::with_capacity(1 << 16, File::create(&path).map_err(failed)?);
-            if archive.gzip {
-                let mut encoder = GzEncoder::new(&mut file, Compression::default());
-                write_files(&mut encoder, &mut archive.files, locations)?;
-                encoder
-                    .write_all(&END)
-                    .and_then(|()| encoder.try_finish())
-                    .map_err(failed)?;
-            } else {
-                write_files(&mut file, &mut archive.files, locations)?;
-                file.write_all(&END).map_err(failed)?;
-            }
+            let mut writer = ArchiveWriter::new(&mut file, archive.gzip).map_err(failed)?;
+            write_files(&mut writer, &mut archive.files, locations)?;
+            writer.finish().map_err(failed)?;
             file.flush().map_err(failed)?;
             (archive.digest, archive.size) = Hashing::new(&mut open(archive, scratch)?)
                 .finish()
@@ -257,28 +231,6 @@ impl Source {
     }
 }
 
-/// Finds the mistakes in the services' templates before any machine does.
-fn check_templates(manifest: &Manifest, locations: &[Vec<PathBuf>]) -> Result<()> {
-    let files = manifest.archives.iter().flat_map(|archive| &archive.files);
-    for (file, location) in files.zip(locations.iter().flatten()) {
-        for service in &manifest.services {
-            for template in service
-                .templates
-                .iter()
-                .filter(|template| template.path() == file.path)
-            {
-                let text =
-                    palyra_host::text::read(location).map_err(|error| Error::io("read", location, &error))?;
-                let tried = service.try_template(manifest, template, &text);
-                tried.map_err(|why| {
-                    Error::new(code::SOURCE, format!("the service {:?}: {why}", service.name))
-                })?;
-            }
-        }
-    }
-    Ok(())
-}
-
 fn quoted(paths: &BTreeSet<PathBuf>) -> String {
     Vec::from_iter(paths.iter().map(|path| format!("{path:?}"))).join(", ")
 }
@@ -303,198 +255,17 @@ fn open(archive: &Archive, scratch: &Scratch) -> Result<File> {
     File::open(&path).map_err(|error| Error::io("read", &path, &error))
 }
 
-impl Config {
-    /// As in `.gitignore`, a pattern with a slash before its end starts at the bundle's root, any other at any depth.
-    fn patterns(&self) -> std::result::Result<Vec<glob::Pattern>, String> {
-        let parse = |typed: &String| {
-            let text = typed.trim_end_matches('/');
-            let depth = if text.contains('/') { "" } else { "**/" };
-            let text = text.trim_start_matches("./").trim_start_matches('/');
-            glob::Pattern::new(&format!("{depth}{text}"))
-                .map_err(|error| format!("{typed:?} in `exclude` is not a pattern: {}", error.msg))
-        };
-        self.exclude.iter().map(parse).collect()
-    }
-
-    fn version(&self) -> std::result::Result<Version, String> {
-        match &self.version {
-            Value::String(text) => text.parse(),
-            Value::Integer(number) => number.to_string().parse(),
-            // As a number, 1.10 would equal 1.1.
-            _ => Err("write the version in quotes, as in version = \"1.4\"".to_owned()),
-        }
-    }
-
-    /// Returns the manifest without its archives. `text` is the text of `bundle.toml`, whose version is the default.
-    fn manifest(&self, text: &str, version: Option<Version>) -> std::result::Result<Manifest, String> {
-        let version = version.map_or_else(|| self.version(), Ok)?;
-        let trial = self
-            .trial
-            .clone()
-            .or((!self.service.is_empty()).then(TrialTable::default));
-        Ok(Manifest {
-            trial: trial.map(TrialTable::read).transpose()?,
-            services: self.service.clone(),
-            settings: self.settings.clone(),
-            format: FORMAT,
-            name: self.name.clone(),
-            version,
-            description: self.description.clone(),
-            capabilities: sections(
-                text,
-                &[
-                    ("capability", &self.capability),
-                    ("mcp", &self.mcp),
-                    ("check", &self.check),
-                ],
-            )?,
-            tools: sections(text, &[("tools", &self.tools)])?,
-            archives: Vec::new(),
-        })
-    }
-
-    /// Returns the directories of each platform.
-    fn platforms(&self) -> std::result::Result<BTreeMap<String, Vec<&str>>, String> {
-        let Some(table) = &self.platforms else {
-            return Ok(BTreeMap::from([(ANY.to_owned(), vec![""])]));
-        };
-        let mut all = BTreeMap::new();
-        for (written, value) in table {
-            let values = value
-                .as_array()
-                .map_or(std::slice::from_ref(value), Vec::as_slice);
-            let directories: Option<Vec<&str>> = values.iter().map(Value::as_str).collect();
-            let directories = directories.ok_or_else(|| {
-                format!("{written:?} in [platforms] must be a directory or a list of directories")
-            })?;
-            if all.insert(normalise_platform(written)?, directories).is_some() {
-                return Err(format!(
-                    "[platforms] has {written:?} twice, in different spellings"
-                ));
-            }
-        }
-        Ok(all)
-    }
-}
-
-/// Returns the tables of `text` that are under one of the `wanted` keys. Other lines become empty, so that the agent's
-/// errors give the line numbers of `bundle.toml`. Serialising the values again would also reorder input schemas.
-fn sections(text: &str, wanted: &[(&str, &Option<Value>)]) -> std::result::Result<String, String> {
-    let (mut kept, mut keeping) = (String::new(), false);
-    for line in text.lines() {
-        let header = line
-            .trim_start()
-            .strip_prefix('[')
-            .map(|rest| rest.trim_start_matches('['));
-        let key = header
-            .and_then(|header| header.split(['.', ']']).next())
-            .map(str::trim);
-        if let Some(
-            key @ ("capability" | "mcp" | "check" | "tools" | "platforms" | "trial" | "service" | "settings"),
-        ) = key
-        {
-            keeping = wanted.iter().any(|(name, _)| *name == key);
-        }
-        kept.push_str(if keeping { line } else { "" });
-        kept.push('\n');
-    }
-    let parsed: Table = toml::from_str(&kept).unwrap_or_default();
-    if let Some((key, _)) = wanted
-        .iter()
-        .find(|(key, value)| parsed.get(*key) != value.as_ref())
-    {
-        return Err(format!(
-            "start each entry of `{key}` with [[{key}]] on a line of its own"
-        ));
-    }
-    Ok(if parsed.is_empty() {
-        String::new()
-    } else {
-        format!("{}\n", kept.trim_end())
-    })
-}
-
-/// Adds the files and links under `dir` to `found`, with paths that start with `prefix`.
-fn list(
-    dir: &Path,
-    prefix: &str,
-    left_out: &LeftOut,
-    found: &mut Found,
-    remarks: &mut Remarks,
-) -> Result<()> {
-    let failed = |error: io::Error| Error::io("read the directory", dir, &error);
-    let real = fs::canonicalize(dir).map_err(failed)?;
-    for entry in fs::read_dir(dir).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
-        let (location, metadata) = (entry.path(), entry.metadata().map_err(failed)?);
-        let refuse = |why: &str| Err(Error::new(code::SOURCE, format!("{location:?} {why}")));
-        let Ok(name) = entry.file_name().into_string() else {
-            return refuse("has a name that is not UTF-8");
-        };
-        let path = format!("{prefix}{name}");
-        if left_out.covers(real.join(&name), &path) {
-            continue;
-        }
-        let is_bundle = name.ends_with(".bundle") && location.is_file() && Bundle::open(&location).is_ok();
-        if is_bundle || name.starts_with(RESERVED) || matches!(&*name, ".git" | ".DS_Store" | PYTHON_CACHE) {
-            remarks.left_out.insert(location);
-            continue;
-        }
-        let unreadable = |error: io::Error| Error::io("read", &location, &error);
-        if metadata.is_dir() {
-            list(&location, &format!("{path}/"), left_out, found, remarks)?;
-            if fs::read_dir(&location).map_err(unreadable)?.next().is_none() {
-                remarks.left_out.insert(location);
-            }
-            continue;
-        } else if found.0.len() + found.1.len() >= FILES_MAX {
-            return refuse(&format!(
-                "exceeds the limit of {FILES_MAX} files for one platform"
-            ));
-        } else if metadata.is_symlink() {
-            let target = fs::read_link(&location)
-                .map_err(unreadable)?
-                .to_string_lossy()
-                .into_owned();
-            found.1.push(Link { path, target });
-            continue;
-        } else if !metadata.is_file() {
-            return refuse("is not a regular file");
-        } else if header(&path, 0, 0).is_err() {
-            return refuse("has too long a path: tar holds a name of 100 bytes in a directory of 155 bytes");
-        }
-        let (mut file, mut start) = (File::open(&location).map_err(unreadable)?, Vec::new());
-        (&mut file).take(64).read_to_end(&mut start).map_err(unreadable)?;
-        if start.starts_with(b"-----BEGIN ") && String::from_utf8_lossy(&start).contains("PRIVATE KEY") {
-            remarks.keys.insert(location.clone());
-        } else if pem::has_key(&mut start.as_slice().chain(file)).map_err(unreadable)? {
-            let keys = if pem::is_source(&name) {
-                &mut remarks.quoted_keys
-            } else {
-                &mut remarks.keys
-            };
-            keys.insert(location.clone());
-        }
-        let is_program = || start.starts_with(b"#!") || start.starts_with(b"\x7fELF");
-        let executable = is_executable(&metadata).unwrap_or_else(is_program);
-        let file = FileEntry {
-            path,
-            size: metadata.len(),
-            digest: crate::digest(&[]),
-            mode: if executable { Mode::Executable } else { Mode::Plain },
-        };
-        found.0.push((file, location));
-    }
-    Ok(())
-}
-
 /// Writes the tar entries, and records each file's digest.
-fn write_files(to: &mut dyn Write, files: &mut [FileEntry], locations: &[PathBuf]) -> Result<()> {
+fn write_files(to: &mut ArchiveWriter<'_>, files: &mut [FileEntry], locations: &[Location]) -> Result<()> {
     for (file, location) in files.iter_mut().zip(locations) {
-        let failed = |error: io::Error| Error::io("pack", location, &error);
-        let mut opened = File::open(location).map_err(failed)?;
+        let shown = match location {
+            Location::File(path) => path.clone(),
+            _ => PathBuf::from(&file.path),
+        };
+        let failed = |error: io::Error| Error::io("pack", &shown, &error);
+        let mut opened = location.open().map_err(failed)?;
         let mut content = Hashing::new(&mut opened);
-        write_entry(to, &file.path, file.size, file.mode.bits(), &mut content).map_err(failed)?;
+        to.add(file, &mut content).map_err(failed)?;
         let (digest, size) = content.finish().map_err(failed)?;
         if size != file.size {
             return Err(failed(io::Error::other("it changed while it was being read")));

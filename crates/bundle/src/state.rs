@@ -115,6 +115,16 @@ impl State {
         }
     }
 
+    /// Whether the last trial has failed, and no other has begun.
+    #[must_use]
+    pub fn has_undone_trial(&self) -> bool {
+        self.trial.is_none()
+            && self
+                .last
+                .as_ref()
+                .is_some_and(|verdict| verdict.failure.is_some())
+    }
+
     /// The highest version that was ever accepted.
     #[must_use]
     pub fn highest(&self) -> Option<&Version> {

@@ -33,6 +33,8 @@ const HEAD_FILE: &str = ".palyra-head";
 pub enum Files<'a> {
     /// The archive for the platform.
     Archive(&'a mut dyn Read),
+    /// The tar stream that [`crate::pieces::Plan::rebuild`] has written.
+    Rebuilt(&'a mut dyn Read),
     /// The bare contents of the files, in the order of the manifest.
     Contents(&'a mut dyn Read),
 }
@@ -170,6 +172,13 @@ impl Store {
             .map(|copy| self.installed(name, copy)))
     }
 
+    /// The copies whose files are in the store. Empty if its state cannot be read.
+    #[must_use]
+    pub fn copies(&self, name: &str) -> Vec<Installed> {
+        let state = self.state(name).unwrap_or_default();
+        state.copies().map(|copy| self.installed(name, copy)).collect()
+    }
+
     /// The highest version that was ever installed.
     ///
     /// # Errors
@@ -216,6 +225,7 @@ impl Store {
         let dir = self.make_home(&new.name)?.join(&copy.dir);
         match files {
             Files::Archive(archive) => unpack(new, platform, archive, &dir)?,
+            Files::Rebuilt(stream) => crate::archive::unpack_rebuilt(new, platform, stream, &dir)?,
             Files::Contents(contents) => crate::archive::copy_into(new, platform, contents, &dir)?,
         }
         Ok(copy)

@@ -1,4 +1,4 @@
-//! [`Template`]: a configuration file of a service, which the machine fills with settings and secrets.
+//! [`Template`]: a configuration file, which the machine fills with settings and secrets.
 //!
 //! Nobody signs those values. Invariant: a value stays inside the field of its placeholder. It is escaped where the
 //! [`Syntax`] and the placeholder's [`Position`] are known for certain, and must be a plain word everywhere else.
@@ -35,6 +35,12 @@ pub enum Syntax {
     /// JSON. TOML and YAML have the same escapes between double quotes.
     #[serde(alias = "toml", alias = "yaml")]
     Json,
+    /// `KEY=VALUE` without quotes, as in the connections of `NetworkManager`.
+    #[serde(alias = "networkmanager", alias = "NetworkManager")]
+    Keyfile,
+    /// `wpa_supplicant`, which has double quotes but no escapes.
+    #[serde(rename = "wpa_supplicant")]
+    WpaSupplicant,
 }
 
 /// The variable that a placeholder names.
@@ -55,7 +61,7 @@ pub enum Variable<'a> {
 /// Where a placeholder stands in its line.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Position {
-    /// Between double quotes.
+    /// Between double quotes, or in the value of a key file.
     Quoted,
     /// It is a whole argument of a directive, so quotes may be added.
     Argument,
@@ -149,6 +155,38 @@ fn fill_line(
     Ok(filled + rest)
 }
 
+/// The variables of the valid placeholders in a text.
+pub(crate) fn variables_in(text: &str) -> impl Iterator<Item = Variable<'_>> {
+    let names = text
+        .split("{{")
+        .skip(1)
+        .filter_map(|opened| opened.split_once("}}"));
+    names.filter_map(|(name, _)| Variable::parse(name.trim()).ok())
+}
+
+/// The names of the settings in a text's placeholders.
+pub(crate) fn settings_in(text: &str) -> impl Iterator<Item = &str> {
+    variables_in(text).filter_map(|variable| match variable {
+        Variable::Setting(name) => Some(name),
+        _ => None,
+    })
+}
+
+/// Replaces each `{{ settings.NAME }}` that has a value, in a text that is a field of its own, such as an argument.
+#[must_use]
+pub fn with_settings(text: &str, value_of: &dyn Fn(&str) -> Option<String>) -> String {
+    let mut parts = text.split("{{");
+    let mut filled = parts.next().unwrap_or_default().to_owned();
+    for opened in parts {
+        let replaced = opened.split_once("}}").and_then(|(name, after)| {
+            let value = value_of(name.trim().strip_prefix("settings.")?)?;
+            Some(value + after)
+        });
+        filled += &replaced.unwrap_or_else(|| format!("{{{{{opened}"));
+    }
+    filled
+}
+
 impl Variable<'_> {
     fn parse(name: &str) -> Result<Variable<'_>, String> {
         match name.split_once('.').unwrap_or((name, "")) {
@@ -234,7 +272,14 @@ impl Scanner {
 
     fn read_unescaped(&mut self, character: char) {
         let separators = match self.syntax {
+            // A key file has no quotes, and its key ends at the first equals sign.
+            Syntax::Keyfile => {
+                self.is_in_comment = self.is_at_start && character == '#';
+                self.is_at_start &= character != '=';
+                return;
+            }
             Syntax::Json => " \t\r\n=:,[{",
+            Syntax::WpaSupplicant => " \t\r\n=",
             Syntax::Nginx => " \t\r\n;",
             Syntax::Plain | Syntax::Words | Syntax::Redis => " \t\r\n",
         };
@@ -279,6 +324,7 @@ impl Scanner {
             _ if self.syntax == Syntax::Json && self.is_in_key(after) => Position::Directive,
             _ if self.is_at_start && self.syntax != Syntax::Json => Position::Directive,
             _ if self.is_lost || self.syntax == Syntax::Plain => Position::Elsewhere,
+            _ if self.syntax == Syntax::Keyfile => Position::Quoted,
             Some('"') => Position::Quoted,
             None if is_whole && has_directives => Position::Argument,
             _ => Position::Elsewhere,
@@ -325,15 +371,32 @@ fn place(value: &str, syntax: Syntax, position: Position) -> Result<String, Stri
 
 /// Escapes a value for its place between double quotes.
 fn escape(value: &str, syntax: Syntax) -> Result<String, String> {
+    if syntax == Syntax::WpaSupplicant && value.contains('"') && value.contains('#') {
+        return Err(
+            "has both a double quote and #, after which wpa_supplicant would read a comment".to_owned(),
+        );
+    }
     let mut escaped = String::new();
     for character in value.chars() {
         match syntax {
+            Syntax::Keyfile => match character {
+                ' ' => escaped += "\\s",
+                '\\' | '\n' | '\r' | '\t' => escaped.extend(character.escape_default()),
+                _ if character.is_control() => return Err("has a control character".to_owned()),
+                _ => escaped.push(character),
+            },
+            Syntax::WpaSupplicant if character.is_control() => {
+                return Err(
+                    "has a line break or another control character, which wpa_supplicant cannot quote"
+                        .to_owned(),
+                );
+            }
             _ if is_plain(character) || character == ' ' => escaped.push(character),
             Syntax::Nginx if character == '$' || character.is_control() => {
                 return Err("has a dollar sign or a control character, which nginx cannot quote".to_owned());
             }
             Syntax::Nginx if matches!(character, '"' | '\\') => escaped.extend(['\\', character]),
-            Syntax::Nginx | Syntax::Plain | Syntax::Words => escaped.push(character),
+            Syntax::Nginx | Syntax::Plain | Syntax::Words | Syntax::WpaSupplicant => escaped.push(character),
             Syntax::Redis => {
                 for byte in character.to_string().bytes() {
                     escaped += &format!("\\x{byte:02x}");
@@ -349,7 +412,7 @@ fn escape(value: &str, syntax: Syntax) -> Result<String, String> {
 
 /// The forms in which a filled template can have this value. A program may quote a line that it does not understand.
 pub(crate) fn spellings(value: &str) -> impl Iterator<Item = String> {
-    [Syntax::Redis, Syntax::Nginx, Syntax::Json]
+    [Syntax::Redis, Syntax::Nginx, Syntax::Json, Syntax::Keyfile]
         .into_iter()
         .filter_map(|syntax| escape(value, syntax).ok())
 }

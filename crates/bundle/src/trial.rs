@@ -3,18 +3,19 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Version;
+use crate::{Manifest, Version};
 
 /// How often a trial may begin. A single power cut or reboot must not count against the version.
 const STARTS: u32 = 3;
 /// The longest time for each of a trial's two phases. Both fit into a rollout's default timeout.
 const PHASE_MAX_MS: u64 = 10 * 60 * 1_000;
+const VERDICT_MARGIN_MS: u64 = 60 * 1_000;
 
 /// The test that a version must pass before a machine keeps it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Trial {
-    /// The name of one of the bundle's checks. Empty if only its services must keep running.
+    /// The name of one of the bundle's checks. Empty if the trial needs none.
     pub check: String,
     /// How long the version may take to become healthy.
     pub start_within_ms: u64,
@@ -23,6 +24,9 @@ pub struct Trial {
     /// Whether the services' data are copied before the trial, and put back if it fails.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restore_data: bool,
+    /// Whether the machine must be able to make a new connection to the cluster at the end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reaches_cluster: bool,
 }
 
 /// The table `[trial]` of `bundle.toml`.
@@ -35,15 +39,17 @@ pub(crate) struct TrialTable {
     healthy_for: Option<String>,
     #[serde(default)]
     restore_data: bool,
+    reaches_cluster: Option<bool>,
 }
 
 impl TrialTable {
-    pub(crate) fn read(self) -> Result<Trial, String> {
+    pub(crate) fn read(self, has_system_files: bool) -> Result<Trial, String> {
         Ok(Trial {
             check: self.check,
             start_within_ms: millis("start_within", self.start_within.as_deref().unwrap_or("1m"))?,
             healthy_for_ms: millis("healthy_for", self.healthy_for.as_deref().unwrap_or("30s"))?,
             restore_data: self.restore_data,
+            reaches_cluster: self.reaches_cluster.unwrap_or(has_system_files),
         })
     }
 }
@@ -54,13 +60,23 @@ fn millis(key: &str, text: &str) -> Result<u64, String> {
 }
 
 impl Trial {
-    /// Checks the trial of a bundle that has these checks.
-    pub(crate) fn validate(&self, checks: &[String], has_services: bool) -> Result<(), String> {
+    /// How long the root runner waits for the agent's verdict, before it goes back by itself. The margin covers the
+    /// last attempts to connect, and a slow check.
+    #[must_use]
+    pub fn verdict_within_ms(&self) -> u64 {
+        self.start_within_ms + self.healthy_for_ms + VERDICT_MARGIN_MS
+    }
+
+    /// Checks the trial of this bundle.
+    pub(crate) fn validate(&self, manifest: &Manifest) -> Result<(), String> {
+        let checks = manifest.check_names();
+        let has_services = !manifest.services.is_empty();
+        let has_subject = has_services || self.reaches_cluster || !manifest.system_files.is_empty();
         if self.start_within_ms.max(self.healthy_for_ms) > PHASE_MAX_MS {
             Err("`start_within` and `healthy_for` in [trial] can each be at most 10m".to_owned())
         } else if self.restore_data && !has_services {
             Err("`restore_data` in [trial] copies the data of services, and the bundle has none".to_owned())
-        } else if checks.contains(&self.check) || (self.check.is_empty() && has_services) {
+        } else if checks.contains(&self.check) || (self.check.is_empty() && has_subject) {
             Ok(())
         } else {
             Err(format!(
@@ -97,6 +113,31 @@ impl Failure {
 
     pub(crate) fn unhealthy(reason: String) -> Failure {
         Failure::new(Failure::UNHEALTHY, reason)
+    }
+
+    /// No new connection could be made with the change, and one could after going back.
+    pub(crate) fn cut_off(cause: &str) -> Failure {
+        let reason = format!("cut the machine off: no new connection to the cluster could be made ({cause})");
+        Failure::new("cut_off", reason)
+    }
+
+    /// No new connection could be made with the change, and none has been made since.
+    pub(crate) fn unchecked(cause: &str) -> Failure {
+        let reason = format!(
+            "could not be checked: the cluster did not take a new connection with it or without it ({cause}). \
+             This says nothing about the change; try again"
+        );
+        Failure::new("could_not_check", reason)
+    }
+
+    pub(crate) fn unrehearsed(cause: &str) -> Failure {
+        Failure::new("bundle_failed", format!("has failed: {cause}"))
+    }
+
+    pub(crate) fn unconfirmed() -> Failure {
+        let reason =
+            "was undone by the root runner, because the agent had stopped or did not confirm it in time";
+        Failure::new("unconfirmed", reason)
     }
 
     pub(crate) fn unrecorded(cause: &str) -> Failure {

@@ -3,6 +3,8 @@
 //! Invariants: a name needs at least one signature; a key counts once, however often it is listed or has signed; an
 //! invalid list is refused as a whole, so a typo never lowers a requirement.
 
+mod grants;
+
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::path::Path;
@@ -10,6 +12,7 @@ use std::path::Path;
 use serde::Deserialize;
 use toml::Spanned;
 
+use self::grants::{Grants, Need, PathPattern};
 use crate::names::is_word;
 use crate::{AGENT, Error, Head, KEYS, Manifest, PublicKey, Result, SIGNATURES_MAX, Signature, code};
 
@@ -31,6 +34,53 @@ struct Entry {
     root: bool,
     #[serde(default)]
     services: bool,
+    #[serde(default)]
+    containers: bool,
+    devices: Option<Vec<String>>,
+    paths: Option<Vec<String>>,
+}
+
+impl Entry {
+    fn grants(&self) -> std::result::Result<Grants, String> {
+        if self.paths.is_some() && !self.root {
+            return Err("`paths` limits root = true, which this entry lacks".to_owned());
+        } else if self.devices.is_some() && !self.containers {
+            return Err("`devices` is for containers, and this entry lacks containers = true".to_owned());
+        }
+        let parse = |texts: &Vec<String>| texts.iter().map(|text| PathPattern::parse(text)).collect();
+        Ok(Grants {
+            root: self.root,
+            services: self.services,
+            containers: self.containers,
+            devices: self.devices.as_ref().map_or(Ok(Vec::new()), parse)?,
+            paths: self.paths.as_ref().map(parse).transpose()?,
+        })
+    }
+}
+
+/// An entry of a valid list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Signer {
+    key: PublicKey,
+    patterns: Vec<Pattern>,
+    grants: Grants,
+}
+
+impl Signer {
+    fn may_sign(&self, name: &str) -> bool {
+        // Planted: a listed key may sign every name.
+        self.patterns.iter().any(|pattern| pattern.matches(name)) || palyra_fault::planted("bundle-any-name")
+    }
+
+    fn meets(&self, need: Need<'_>, name: &str) -> bool {
+        // The signer of either bundle controls the runner, so an entry that names one also grants root for it.
+        let is_named = self.patterns.iter().any(|pattern| pattern.0 == name);
+        match (need, name) {
+            (Need::Root, KEYS) => is_named,
+            (Need::Root, AGENT) if is_named => true,
+            _ => self.may_sign(name) && need.is_met_by(&self.grants),
+        }
+    }
 }
 
 /// A bundle name, or the start of names followed by `*`.
@@ -67,11 +117,7 @@ impl Pattern {
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Trust {
-    keys: Vec<(PublicKey, Vec<Pattern>)>,
-    /// The names for which each key may act as root.
-    root: Vec<(PublicKey, Vec<Pattern>)>,
-    /// The names for which each key may sign services.
-    services: Vec<(PublicKey, Vec<Pattern>)>,
+    signers: Vec<Signer>,
     required: Vec<(Pattern, usize)>,
 }
 
@@ -140,30 +186,22 @@ impl Trust {
             Error::new(code::TRUST, format!("line {line}: {why}"))
         };
         let mut trust = Trust::default();
-        for Entry {
-            public_key,
-            bundles,
-            root,
-            services,
-        } in list.key
-        {
-            let key: PublicKey = public_key
-                .get_ref()
-                .parse()
-                .map_err(|why| invalid(public_key.span(), why))?;
+        for entry in list.key {
+            let Entry {
+                public_key, bundles, ..
+            } = &entry;
+            let key = public_key.get_ref().parse();
+            let key = key.map_err(|why| invalid(public_key.span(), why))?;
             let mut patterns = Vec::new();
             for name in bundles.get_ref() {
                 patterns.push(Pattern::parse(name).map_err(|why| invalid(bundles.span(), why))?);
             }
-            // The signer of either bundle controls the runner, so an entry that names one also grants root for it.
-            let granted = patterns
-                .iter()
-                .filter(|it| root || [AGENT, KEYS].contains(&it.0.as_str()));
-            trust.root.push((key.clone(), granted.cloned().collect()));
-            trust
-                .services
-                .extend(services.then(|| (key.clone(), patterns.clone())));
-            trust.keys.push((key, patterns));
+            let grants = entry.grants().map_err(|why| invalid(public_key.span(), why))?;
+            trust.signers.push(Signer {
+                key,
+                patterns,
+                grants,
+            });
         }
         for (name, count) in list.signatures {
             let refuse = |why| invalid(count.span(), why);
@@ -174,7 +212,7 @@ impl Trust {
                 )));
             }
             // A misspelt name would leave the real one at a single signature.
-            let mut listed = trust.keys.iter().flat_map(|(_, patterns)| patterns);
+            let mut listed = trust.signers.iter().flat_map(|signer| &signer.patterns);
             if !listed.any(|other| other.matches(&pattern.0) || pattern.matches(&other.0)) {
                 return Err(refuse(format!(
                     "[signatures] names {name:?}, which no key may sign"
@@ -191,10 +229,16 @@ impl Trust {
         format!("[[key]]\npublic_key = \"{key}\"\nbundles = [\"{name}\"]\n")
     }
 
+    /// Returns the entry that lets `key` sign this bundle, with the grants that the bundle needs.
+    #[must_use]
+    pub fn entry_for(key: &PublicKey, manifest: &Manifest) -> String {
+        Trust::entry(key, &manifest.name) + &grants::lines_for(manifest)
+    }
+
     /// Whether the list has no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.keys.is_empty()
+        self.signers.is_empty()
     }
 
     /// The number of distinct keys that must sign `name`. If several patterns match, the largest number applies.
@@ -207,11 +251,8 @@ impl Trust {
     /// Whether `key` may sign the bundle `name`.
     #[must_use]
     pub fn allows(&self, key: &PublicKey, name: &str) -> bool {
-        let mut entries = self.keys.iter().filter(|(listed, _)| listed == key);
-        // Planted: a listed key may sign every name.
-        entries.any(|(_, patterns)| {
-            patterns.iter().any(|one| one.matches(name)) || palyra_fault::planted("bundle-any-name")
-        })
+        let mut entries = self.signers.iter().filter(|signer| signer.key == *key);
+        entries.any(|signer| signer.may_sign(name))
     }
 
     /// Checks that enough trusted keys have signed the manifest. Other signatures, valid or not, have no effect.
@@ -220,54 +261,47 @@ impl Trust {
     /// [`code::SIGNATURE`], [`code::TOO_FEW`], [`code::NAME`] or [`code::UNTRUSTED`]: the first that applies. Then
     /// [`code::SERVICES`] or [`code::ROOT`], if the bundle needs a grant that its signers lack.
     pub fn verify(&self, head: &Head) -> Result<Verified> {
-        match head.manifest().needs_root() {
-            true => self.verify_for_root(head),
-            false => self.verify_services(head),
-        }
-    }
-
-    /// For a bundle with services, counts only the keys that may sign those.
-    fn verify_services(&self, head: &Head) -> Result<Verified> {
         let verified = self.count_signatures(head)?;
-        if verified.services.is_empty() {
-            return Ok(verified);
+        for need in Need::all_of(&verified) {
+            self.require(&verified, need)?;
         }
-        let keys = self.services.clone();
-        Trust { keys, ..self.clone() }
-            .count_signatures(head)
-            .map_err(|_| Error {
-                code: code::SERVICES,
-                message: format!(
-                    "{} has services, which the list of trusted keys does not grant to its signers",
-                    verified.id()
-                ),
-                next: "the machine's owner can add services = true in the key's entry".to_owned(),
-            })
+        Ok(verified)
     }
 
-    /// Like [`Trust::verify`], but counts only the keys that may act as root. No wildcard allows the bundle [`KEYS`].
+    /// Like [`Trust::verify`], but the signers must also be allowed to run programs as root. No wildcard allows the
+    /// bundle [`KEYS`].
     ///
     /// # Errors
     /// Those of [`Trust::verify`], or [`code::ROOT`].
     pub fn verify_for_root(&self, head: &Head) -> Result<Verified> {
-        self.verify_services(head)?;
-        let (name, id) = (&head.manifest().name, head.manifest().id());
-        let mut keys = self.root.clone();
-        keys.iter_mut()
-            .for_each(|(_, patterns)| patterns.retain(|it| name != KEYS || it.0 == KEYS));
-        let grant = match name.as_str() {
-            AGENT | KEYS => format!("{name:?} to `bundles`"),
-            _ => "root = true".to_owned(),
+        let verified = self.verify(head)?;
+        self.require(&verified, Need::Root)?;
+        Ok(verified)
+    }
+
+    /// Checks that enough of the keys that have signed a bundle have the grant for one of its needs.
+    fn require(&self, verified: &Verified, need: Need<'_>) -> Result<()> {
+        let name = verified.name.as_str();
+        let has_grant = |key: &&PublicKey| {
+            let mut entries = self.signers.iter().filter(|signer| signer.key == **key);
+            entries.any(|signer| signer.meets(need, name))
         };
-        Trust { keys, ..self.clone() }
-            .count_signatures(head)
-            .map_err(|_| Error {
-                code: code::ROOT,
-                message: format!(
-                    "{id} needs root, which the list of trusted keys does not grant to its signers"
-                ),
-                next: format!("the machine's owner can add {grant} in the key's entry"),
-            })
+        if verified.signers.iter().filter(has_grant).count() >= self.needed_signatures(name) {
+            return Ok(());
+        }
+        let mut refusal = need.refusal(&verified.id());
+        if [AGENT, KEYS].contains(&name) {
+            refusal.next = format!("the machine's owner can add {name:?} to `bundles` in the key's entry");
+        }
+        Err(refusal)
+    }
+
+    fn needed_signatures(&self, name: &str) -> usize {
+        // Planted: one signature is always enough.
+        if palyra_fault::planted("bundle-one-signature") {
+            return 1;
+        }
+        self.required(name)
     }
 
     fn count_signatures(&self, head: &Head) -> Result<Verified> {
@@ -285,19 +319,14 @@ impl Trust {
                 Ok(key) => others.push(key),
             }
         }
-        // Planted: one signature is always enough.
-        let required = if palyra_fault::planted("bundle-one-signature") {
-            1
-        } else {
-            self.required(name)
-        };
+        let required = self.needed_signatures(name);
         if signers.len() >= required {
             let head = head.clone();
             return Ok(Verified { head, signers });
         }
         let listed = others
             .iter()
-            .find(|key| self.keys.iter().any(|(listed, _)| listed == *key));
+            .find(|key| self.signers.iter().any(|signer| signer.key == **key));
         let (code, message) = if let Some(why) = invalid {
             (code::SIGNATURE, format!("{id}: {why}"))
         } else if !signers.is_empty() {

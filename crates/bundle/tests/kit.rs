@@ -7,7 +7,8 @@ use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use palyra_bundle::{
-    Archive, FORMAT, FileEntry, Files, Head, Manifest, Mode, NAMESPACE, Rules, Store, Trust, Verified, digest,
+    Archive, Bundle, FORMAT, FileEntry, Files, Head, Manifest, Mode, NAMESPACE, Rules, Scratch, Source,
+    Store, Trust, Verified, digest,
 };
 use proptest::test_runner::{Config, RngSeed};
 use tar::{EntryType, Header};
@@ -132,6 +133,7 @@ pub(crate) fn manifest(files: &[(&str, &str)], archive: &[u8]) -> Manifest {
         tools: String::new(),
         trial: None,
         services: Vec::new(),
+        system_files: Vec::new(),
         settings: Rules::default(),
         archives: vec![Archive {
             platform: "any".to_owned(),
@@ -156,6 +158,43 @@ pub(crate) fn verified(manifest: &Manifest) -> palyra_bundle::Result<Verified> {
     let (key, bytes) = (Key::new(1), manifest.encode());
     Trust::parse(&(key.entry("*") + "services = true"))?
         .verify(&Head::new(bytes.clone(), vec![key.sign(&bytes)])?)
+}
+
+/// A source directory and the bundle file that is packed from it.
+pub(crate) struct Author(pub(crate) tempfile::TempDir);
+
+impl Author {
+    pub(crate) fn with(files: &[(&str, &[u8])]) -> Author {
+        let author = Author(tempfile::tempdir().unwrap());
+        for (path, content) in files {
+            let path = author.0.path().join("source").join(path);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, content).unwrap();
+        }
+        author
+    }
+
+    pub(crate) fn read(&self, config: &str) -> palyra_bundle::Result<Source> {
+        let dir = self.0.path().join("source");
+        std::fs::create_dir_all(&dir).unwrap();
+        std::fs::write(dir.join("bundle.toml"), format!("name = 'hello'\n{config}")).unwrap();
+        Source::read(&dir, None)
+    }
+
+    /// Packs the directory with this `bundle.toml`, and signs it with the first key.
+    pub(crate) fn pack(&self, config: &str) -> Bundle {
+        let out = self.0.path().join("out.bundle");
+        let mut source = self.read(config).unwrap();
+        let scratch = Scratch::beside(&out).unwrap();
+        let signature = Key::new(1).sign(&source.pack(&scratch).unwrap());
+        source.write(vec![signature], &scratch, &out).unwrap();
+        Bundle::open(&out).unwrap()
+    }
+}
+
+/// Verifies a head with a list in which the first key has these grants.
+pub(crate) fn granted(head: &Head, grants: &str) -> palyra_bundle::Result<Verified> {
+    Trust::parse(&(Key::new(1).entry("*") + grants))?.verify(head)
 }
 
 /// Installs a version of `hello` with one file into the store in `dir`.

@@ -58,9 +58,12 @@ fn profile_of(copy: &Unpacked) -> Profile {
             start_within_ms: MINUTE,
             healthy_for_ms: 30_000,
             restore_data: false,
+            reaches_cluster: false,
         }),
         services: vec!["till".to_owned()],
         checks: Vec::new(),
+        has_system_files: false,
+        file_secrets: Vec::new(),
     }
 }
 

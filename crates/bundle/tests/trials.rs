@@ -12,6 +12,7 @@ fn on_trial(version: &str) -> Manifest {
         start_within_ms: 60_000,
         healthy_for_ms: 30_000,
         restore_data: false,
+        reaches_cluster: false,
     };
     Manifest {
         format: 2,

@@ -1,11 +1,12 @@
 //! The bundles on this machine: docs/reference/bundles.md. [`palyra_bundle::life`] decides what happens to each, and
 //! `driver` performs that with `stage`, `observe`, `drift` and `reports`. `jobs` brings the cluster's orders, and
-//! `fetch` downloads a version. [`Keys`] is the owner's list of trusted keys, and `offer` decides which capabilities
+//! `fetch` downloads a version, or its `changes`. [`Keys`] is the owner's list of trusted keys, and `offer` decides which capabilities
 //! the installed versions add.
 //!
 //! Invariants: nothing is unpacked or offered unless the owner's list, as it is at that moment, accepts its signatures;
 //! a problem with a bundle never fails a start or a reload; the files of a running job are not deleted.
 
+mod changes;
 mod drift;
 pub(crate) mod driver;
 pub(crate) mod fetch;
@@ -188,12 +189,18 @@ impl Bundles {
         let mut all = Vec::new();
         for bundle in names(&self.store).filter_map(|name| self.store.current(&name).ok()?) {
             let Ok(head) = bundle.head() else { continue };
-            let programs = head
+            // A container sees no path of the machine that a job could write.
+            for service in head
                 .manifest()
                 .services
                 .iter()
-                .map(|it| services::program(&bundle, it));
-            all.extend(units(head.manifest()).into_iter().zip(programs));
+                .filter(|service| !service.is_container())
+            {
+                all.push((
+                    unit(&label(&bundle.name, &service.name)),
+                    services::program(&bundle, service),
+                ));
+            }
         }
         all
     }

@@ -26,9 +26,9 @@ pub mod network;
 mod process;
 mod roles;
 mod runner_client;
+pub mod survey;
 mod upgrade;
 
-pub use agent::connection::survey;
 pub use agent::setup::check;
 #[doc(hidden)]
 pub use agent::simulated;

@@ -246,6 +246,29 @@ pub(crate) async fn forget(name: &str, sources: BTreeSet<String>) -> palyra_bund
         .map(drop)
 }
 
+/// Has the runner restore the originals of a bundle's system files for a while.
+pub(crate) async fn rehearse(name: &str, sources: Option<BTreeSet<String>>) -> palyra_bundle::Result<()> {
+    ask(&Request::Rehearse(name.to_owned(), sources)).await.map(drop)
+}
+
+/// Asks the runner whether a bundle's open change still stands, if the agent in `data` has given it one.
+pub(crate) async fn confirm(data: &Path, running: &Installed) -> palyra_bundle::Result<()> {
+    if Settings::of(data).is_none() || !running.head()?.manifest().needs_runner() {
+        return Ok(());
+    }
+    ask(&Request::Confirm(running.name.clone())).await.map(drop)
+}
+
+/// Names a system file that is not as this version has it. Only root can read some of them. Blocks.
+pub(crate) fn compare(copy: &Installed) -> Result<Option<String>, String> {
+    let request = Request::Compare(copy.name.clone(), copy.digest.clone());
+    let asked = Handle::current().block_on(async { timeout(READ_WAIT, ask(&request)).await });
+    let payload = asked
+        .map_err(|_| NO_ANSWER.to_owned())?
+        .map_err(|error| error.message)?;
+    serde_json::from_str(&payload).map_err(|error| error.to_string())
+}
+
 /// Removes what the runner has of a bundle. Its services may postpone their stop for `wait`.
 pub(crate) async fn remove(data: &Path, name: &str, wait: Duration) -> palyra_bundle::Result<()> {
     if Settings::of(data).is_none() || !palyra_runner::knows(name) {
@@ -292,8 +315,10 @@ async fn response(stream: Stream) -> palyra_bundle::Result<String> {
         return Ok(result.payload);
     }
     let mut error = failure(result.error_message);
-    if result.error_code == palyra_runner::NOT_STARTED {
-        error.code = code::NOT_STARTED;
+    match result.error_code.as_str() {
+        palyra_runner::NOT_STARTED => error.code = code::NOT_STARTED,
+        palyra_runner::UNDONE => error.code = code::UNDONE,
+        _ => {}
     }
     Err(error)
 }

@@ -109,6 +109,25 @@ pub(super) fn make_room(bundle: &str, dir: &Path, bytes: u64) -> io::Result<()> 
     Ok(())
 }
 
+/// Like [`make_room`], but fails unless the disk of `dir` then has `bytes` free.
+pub(super) fn require_room(bundle: &str, dir: &Path, bytes: u64) -> io::Result<()> {
+    make_room(bundle, dir, bytes)?;
+    check_free(dir, bytes)
+}
+
+fn check_free(dir: &Path, bytes: u64) -> io::Result<()> {
+    let free = free_bytes(dir)?;
+    if free >= bytes {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "that needs {} MiB in {}, which has {} MiB free",
+        bytes.div_ceil(MIB),
+        dir.display(),
+        free / MIB
+    )))
+}
+
 /// An amount of a file system.
 struct Usage {
     bytes: u64,
@@ -160,15 +179,8 @@ fn free_bytes(dir: &Path) -> io::Result<u64> {
 }
 
 fn check_fits(&Usage { bytes, inodes }: &Usage) -> io::Result<()> {
-    let free = free_bytes(&root())?;
+    check_free(&root(), bytes)?;
     let place = root().display().to_string();
-    if free < bytes {
-        let needed = bytes.div_ceil(MIB);
-        let free = free / MIB;
-        return Err(io::Error::other(format!(
-            "that needs {needed} MiB in {place}, which has {free} MiB free"
-        )));
-    }
     let disk = nix::sys::statvfs::statvfs(&root())?;
     if disk.files() != 0 && (disk.files_available() as u128) < u128::from(inodes) {
         return Err(io::Error::other(format!(

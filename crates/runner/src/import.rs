@@ -1,4 +1,4 @@
-//! The root runner's own copies of bundles: those with a `user` or services, the agent's, and lists of trusted keys.
+//! The root runner's own copies of bundles: those with a `user`, services or system files, the agent's, and lists of trusted keys.
 //!
 //! Invariants: the runner checks signatures, digests and the order of versions itself; a list of keys replaces the
 //! present one only if both lists accept its signatures, and never a newer one.
@@ -20,7 +20,8 @@ use palyra_capability::{self as capability, Action};
 use palyra_host::files::{self, Folder, Mode};
 
 use super::steps::{self, Refusal};
-use super::{Activate, Request, Settings, data, secrets, serve, store, system};
+use super::{Activate, Request, Settings, data, secrets, serve, store, system, system_files};
+use crate::containers::Container;
 
 /// Checks that the owner's list, as it is now, lets the bundle's signers act as root.
 pub(super) fn verify(settings: &Settings, head: palyra_bundle::Result<Head>) -> Result<Verified, String> {
@@ -51,11 +52,12 @@ pub(super) fn install(
     let head = Head::decode(&head)?;
     let name = head.manifest().name.clone();
     steps::change(&name, |found| {
-        // Services run without privileges, so they need only their own grant.
-        let new = if head.manifest().services.is_empty() {
-            verify(settings, Ok(head))?
-        } else {
+        // Services and system files have their own grants.
+        let has_units = !head.manifest().services.is_empty() || !head.manifest().system_files.is_empty();
+        let new = if has_units {
             with_list(settings, |trust| trust.verify(&head))?
+        } else {
+            verify(settings, Ok(head))?
         };
         steps::perform(
             settings,
@@ -69,7 +71,7 @@ pub(super) fn install(
             Files::Contents(from),
             Some(delivery.config.clone()),
         )?;
-        let reserved = steps::fill_reserves(!new.services.is_empty());
+        let reserved = steps::fill_reserves(has_units);
         if found.state.copies().all(|known| known.release != copy.release) {
             reserved
                 .map_err(|error| no_room(format!("no space can be set aside for the way back: {error}")))?;
@@ -111,10 +113,17 @@ fn unusable(message: String) -> Error {
     }
 }
 
-/// Checks that the runner could start a bundle's services, and each of its programs that has a `user`.
+/// Checks that the runner could write a bundle's system files, and start its services and each of its programs that has
+/// a `user`. This unpacks the images of its containers.
 fn check_definitions(settings: &Settings, new: &Verified, staged: &Installed) -> Result<(), String> {
     for service in &new.services {
         system::check(staged, new, service).map_err(|why| format!("the service {}: {why}", service.name))?;
+    }
+    let has_root = verify(settings, Ok(new.head().clone())).is_ok();
+    system_files::check(settings, staged, new, has_root)?;
+    for service in new.containers() {
+        let loaded = Container::of(staged, service).and_then(|container| container.load());
+        loaded.map_err(|why| format!("the service {}: {why}", service.name))?;
     }
     if new.capabilities.is_empty() {
         return Ok(());

@@ -10,9 +10,15 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 #[cfg(target_os = "linux")]
+mod containers;
+#[cfg(target_os = "linux")]
 mod data;
 #[cfg(target_os = "linux")]
+mod guard;
+#[cfg(target_os = "linux")]
 mod import;
+#[cfg(target_os = "linux")]
+pub mod ledger;
 #[cfg(target_os = "linux")]
 mod logs;
 #[cfg(target_os = "linux")]
@@ -25,8 +31,11 @@ mod steps;
 #[cfg(target_os = "linux")]
 mod system;
 #[cfg(target_os = "linux")]
+mod system_files;
+#[cfg(target_os = "linux")]
 mod units;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use palyra_bundle::{Delivery, Installed, Manifest, Store};
@@ -49,6 +58,8 @@ pub const SETTINGS: &str = "/etc/palyra/runner.toml";
 pub const DEFINITIONS: &str = "/etc/palyra/capabilities.d";
 /// The error code of an activation that has settled any trial, and then could not start the services.
 pub const NOT_STARTED: &str = "not_started";
+/// The error code of a request about a change that the runner has undone by itself.
+pub const UNDONE: &str = "undone";
 /// The error on a machine without systemd.
 pub const NO_SYSTEMD: &str = "the root runner needs systemd, which this machine does not run";
 /// The next step after [`NO_SYSTEMD`].
@@ -186,6 +197,12 @@ pub enum Request {
     Show(String),
     /// Deletes the data of this bundle's failed version, if the agent's disk has this many bytes free only then.
     Reclaim(String, u64),
+    /// Restores the originals of this bundle's system files for a while: of those with these secrets, or of all.
+    Rehearse(String, Option<BTreeSet<String>>),
+    /// Checks that this bundle's trial or rehearsal is still open, and that the units which it has reloaded run.
+    Confirm(String),
+    /// Names a system file that is not as the bundle with this name and digest has it.
+    Compare(String, String),
 }
 
 /// Says which version of a bundle the agent runs. The runner ends its trial of any other, and starts the services.
@@ -311,7 +328,9 @@ pub fn counterpart(own: &Installed, manifest: &Manifest) -> Result<Installed, St
     #[cfg(target_os = "linux")]
     if let Some((path, bits)) = system::wrong_modes(&copy, manifest).first() {
         return Err(format!("{} no longer has the mode {bits:o}", path.display()));
-    } else if let Some(difference) = units::difference(&copy, manifest) {
+    } else if let Some(difference) =
+        units::difference(&copy, manifest).or_else(|| containers::difference(&copy, manifest))
+    {
         return Err(difference);
     }
     Ok(copy)

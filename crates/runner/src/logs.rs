@@ -87,7 +87,8 @@ fn read(unit: &str) -> Result<String, String> {
             .as_str()
             .and_then(|time| time.parse().ok());
         if time_us >= Some(written_us) {
-            lines.extend(message(&entry["MESSAGE"]));
+            // Podman's monitor keeps the line break.
+            lines.extend(message(&entry["MESSAGE"]).map(|line| line.trim_end_matches('\n').to_owned()));
         }
     }
     Ok(lines.join("\n"))

@@ -107,6 +107,11 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
         .replace(path, text.as_bytes(), 0o600, Folder::Data)
 }
 
+/// The value of one of the copy's credentials, unless it was withdrawn.
+pub(super) fn value(copy: &Installed, credential: &str) -> Option<String> {
+    fs::read_to_string(directory(&copy.name).join(copy.config.secrets.get(credential)?)).ok()
+}
+
 /// Fills a template with the copy's settings and the service's own secrets.
 pub(super) fn fill(
     copy: &Installed,
@@ -120,9 +125,7 @@ pub(super) fn fill(
     template.render(&text, &|variable| match variable {
         Variable::Setting(name) => copy.config.setting(&manifest.settings, name),
         Variable::Secret(name) if service.secrets.iter().all(|own| own != name) => None,
-        Variable::Secret(name) => {
-            fs::read_to_string(directory(&copy.name).join(copy.config.secrets.get(name)?)).ok()
-        }
+        Variable::Secret(name) => value(copy, name),
         Variable::StateDirectory => Some(format!("/var/lib/{DIRECTORY}/{label}")),
         Variable::RuntimeDirectory => Some(format!("/run/{DIRECTORY}/{label}")),
         Variable::BundleDirectory => Some(copy.dir.display().to_string()),

@@ -28,8 +28,8 @@ use tokio::time::sleep;
 use super::logs::{self, LogRead};
 use super::steps::{self, Refusal};
 use super::{
-    DEFINITIONS, JOBS, NOT_STARTED, Request, Run, SOCKET, Settings, copies, copy_of, import, job_file,
-    secrets, services, units_with_shared_logs,
+    DEFINITIONS, JOBS, Request, Run, SOCKET, Settings, copies, copy_of, guard, import, job_file, secrets,
+    services, system_files, units_with_shared_logs,
 };
 
 /// The version of the runner. It is set for jobs, and for an upgraded runner, which must not choose a version again.
@@ -41,10 +41,16 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(120);
 const KEPT: Duration = Duration::from_secs(10 * 60);
 const POLL: Duration = Duration::from_millis(200);
 
-/// Serves the connection.
+/// Serves the connection, or does the work of a bundle's guard.
 ///
-/// Errors: standard input is not a connection.
+/// Errors: standard input is not a connection; the guard has failed.
 pub async fn run() -> Result<()> {
+    if let Ok(name) = std::env::var(guard::VARIABLE) {
+        let undone = tokio::task::spawn_blocking(move || steps::undo(&Settings::read()?, &name)).await;
+        return undone
+            .map_err(Error::internal)?
+            .map_err(|refusal| Error::internal(refusal.explain().1));
+    }
     let unusable =
         |error: io::Error| Error::internal(format!("only palyra-runner.socket starts the runner: {error}"));
     let stream = UnixStream::from(io::stdin().as_fd().try_clone_to_owned().map_err(unusable)?);
@@ -59,10 +65,7 @@ pub async fn run() -> Result<()> {
         launch(line.trim().parse().ok());
     }
     let outcome = respond(&stream).await.unwrap_or_else(|refusal| {
-        let (code, why) = match refusal {
-            Refusal::NotStarted(why) => (NOT_STARTED, why),
-            Refusal::Other(why) => ("runner_refused", why),
-        };
+        let (code, why) = refusal.explain();
         tracing::warn!("refused a request: {}", why.escape_debug());
         Outcome::rejected(code, why)
     });
@@ -138,6 +141,14 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, Refusal> {
             let properties = services::Properties::of(&services::unit(&label))?;
             return Ok(Outcome::Succeeded(
                 serde_json::to_vec(&properties).unwrap_or_default(),
+            ));
+        }
+        Request::Rehearse(name, sources) => steps::rehearse(&name, sources.as_ref())?,
+        Request::Confirm(name) => steps::confirm(&name)?,
+        Request::Compare(name, digest) => {
+            let difference = system_files::difference(&copy_of(&(name, digest))?)?;
+            return Ok(Outcome::Succeeded(
+                serde_json::to_vec(&difference).unwrap_or_default(),
             ));
         }
         Request::Reclaim(name, bytes) => steps::reclaim(&settings, &name, bytes)?,

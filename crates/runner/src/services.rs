@@ -37,6 +37,28 @@ pub fn bundle_of(unit: &str) -> Option<&str> {
     Some(bundle)
 }
 
+/// The directory in which the service with this label finds its credentials.
+#[cfg(target_os = "linux")]
+pub(crate) fn credentials_dir(label: &str) -> String {
+    format!("/run/credentials/{}", unit(label))
+}
+
+/// Replaces `{NAME}` with the path at which the service finds that filled template. A container can also name a secret.
+#[cfg(target_os = "linux")]
+pub(crate) fn with_credentials(text: &str, label: &str, service: &palyra_bundle::Service) -> String {
+    let mut text = text.to_owned();
+    let dir = credentials_dir(label);
+    for template in &service.templates {
+        for spelling in [template.name(), template.path(), &template.file] {
+            text = text.replace(&format!("{{{spelling}}}"), &format!("{dir}/{}", template.name()));
+        }
+    }
+    for secret in service.secrets.iter().filter(|_| service.is_container()) {
+        text = text.replace(&format!("{{{secret}}}"), &format!("{dir}/{secret}"));
+    }
+    text
+}
+
 fn runtime() -> PathBuf {
     Path::new("/run").join(DIRECTORY)
 }

@@ -3,16 +3,18 @@
 //! These requests need no signatures, because they start only the version that the runner has accepted last, or the
 //! healthy one before it. A machine can therefore go back even if its list of keys is damaged.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use palyra_bundle::life::switch::{self, Found, Step, Wanted};
-use palyra_bundle::{AGENT, KEYS, explain};
+use palyra_bundle::{AGENT, KEYS, Trial, Unpacked, explain};
 use palyra_host::files::{self, Folder};
+use palyra_host::systemd::call;
 
-use super::{Activate, STORE, Settings, data, secrets, store, units};
+use super::{Activate, STORE, Settings, containers, data, guard, secrets, store, system_files, units};
 
 /// A lock file for each bundle. It is in memory, so that it can be created on a full disk.
 const LOCKS: &str = "/run/palyra-runner-locks";
@@ -21,7 +23,20 @@ const LOCKS: &str = "/run/palyra-runner-locks";
 pub(super) enum Refusal {
     /// Any trial is settled, and only the services are not as they should be.
     NotStarted(String),
+    /// The guard has undone the change that the request is about.
+    Undone,
     Other(String),
+}
+
+impl Refusal {
+    /// The error code and the message of the response.
+    pub(super) fn explain(self) -> (&'static str, String) {
+        match self {
+            Refusal::NotStarted(why) => (crate::NOT_STARTED, why),
+            Refusal::Undone => (crate::UNDONE, "the change was not confirmed in time".to_owned()),
+            Refusal::Other(why) => ("runner_refused", why),
+        }
+    }
 }
 
 impl From<String> for Refusal {
@@ -43,8 +58,9 @@ pub(super) fn change(name: &str, work: impl FnOnce(&Found) -> Result<(), Refusal
     let done = work(&find(name)?);
     store().collect(name, &|path| units::uses(name, path) || is_locked(path));
     secrets::collect(name);
+    containers::collect(name);
     // On a full disk, the spares that are left must do.
-    let _ = fill_reserves(!units::present(name).is_empty());
+    let _ = fill_reserves(!units::present(name).is_empty() || system_files::are_owned_by(name));
     done
 }
 
@@ -90,13 +106,96 @@ fn find(name: &str) -> Result<Found, Refusal> {
 }
 
 pub(super) fn activate(settings: &Settings, request: &Activate) -> Result<(), Refusal> {
+    change(&request.name, |found| activate_found(settings, request, found))
+}
+
+fn activate_found(settings: &Settings, request: &Activate, found: &Found) -> Result<(), Refusal> {
+    let name = request.name.as_str();
     let wanted = Wanted {
         digest: request.digest.as_deref(),
         config: &request.config,
         is_accepted: request.is_healthy,
     };
-    change(&request.name, |found| {
-        perform(settings, request, found, switch::activate(found, wanted))
+    let steps = switch::activate(found, wanted);
+    let tried = found
+        .state
+        .tried()
+        .filter(|tried| !request.is_healthy && steps.contains(&Step::RunUnits(Some((*tried).clone()))));
+    let Some(trial) = tried.and_then(|tried| guarded_trial(name, tried)) else {
+        let done = perform(settings, request, found, steps);
+        return done.and(end_guard(name, request.is_healthy));
+    };
+    guard::arm(name, &trial).map_err(Refusal::NotStarted)?;
+    let done = perform(settings, request, found, steps);
+    // The agent's time begins only now, after the applications have stopped and the data are copied.
+    done.and(guard::restart(name).map_err(Refusal::NotStarted))
+}
+
+/// The trial of a version that can cut the machine off.
+fn guarded_trial(name: &str, copy: &Unpacked) -> Option<Trial> {
+    let head = store().installed(name, copy).head().ok()?;
+    let manifest = head.manifest();
+    let is_guarded = manifest.reaches_cluster() || !manifest.system_files.is_empty();
+    manifest.trial.clone().filter(|_| is_guarded)
+}
+
+/// Removes the guard once it has nothing to undo, unless the system files could not be put back.
+fn end_guard(name: &str, is_settled: bool) -> Result<(), Refusal> {
+    if is_settled && store().state(name)?.tried().is_none() && system_files::are_written(name) {
+        guard::disarm(name)?;
+        system_files::settle(name)?;
+    }
+    Ok(())
+}
+
+/// Restores the originals of the current version's system files, until the next activation or the guard's time.
+pub(super) fn rehearse(name: &str, sources: Option<&BTreeSet<String>>) -> Result<(), Refusal> {
+    change(name, |found| {
+        let current = found.state.current().filter(|_| found.state.tried().is_none());
+        let Some((current, trial)) = current.and_then(|copy| Some((copy, guarded_trial(name, copy)?))) else {
+            return Err(Refusal::NotStarted(format!("the root runner lacks {name}")));
+        };
+        let copy = store().installed(name, current);
+        system_files::difference(&copy).map_err(Refusal::NotStarted)?;
+        guard::arm(name, &trial)?;
+        system_files::restore(&copy, sources)?;
+        Ok(guard::restart(name)?)
+    })
+}
+
+/// Checks that the guard has not undone the open change, and that the reloaded units run. The agent then has the
+/// guard's whole time to record its verdict.
+pub(super) fn confirm(name: &str) -> Result<(), Refusal> {
+    change(name, |found| {
+        if guard::is_armed(name) {
+            guard::restart(name)?;
+        } else if found.state.tried().is_none() {
+            return Err(Refusal::Undone);
+        }
+        Ok(system_files::check_units(name)?)
+    })
+}
+
+/// The guard's work: goes back to the current version, and starts the agent, which the change may have stopped.
+pub(super) fn undo(settings: &Settings, name: &str) -> Result<(), Refusal> {
+    change(name, |found| {
+        if !guard::is_armed(name) {
+            return Ok(());
+        }
+        tracing::warn!("undoing the change of {name}, because the agent has not confirmed it in time");
+        let mut request = Activate::none(name, Duration::ZERO);
+        request.repairs = true;
+        if let Some(current) = found.state.current() {
+            request.digest = Some(current.release.digest.clone());
+            request.config = current.config.digest();
+        }
+        let done = activate_found(settings, &request, found);
+        let agent = format!("{}.service", settings.unit);
+        drop(call("systemctl", &["reset-failed", "--", &agent]));
+        if call("systemctl", &["is-enabled", "--", &agent]).is_ok() {
+            drop(call("systemctl", &["start", "--no-block", "--", &agent]));
+        }
+        done
     })
 }
 
@@ -105,7 +204,8 @@ pub(super) fn forget(settings: &Settings, name: &str, sources: Vec<String>) -> R
     let at_once = Activate::none(name, Duration::ZERO);
     let sources = sources.into_iter().collect();
     change(name, |found| {
-        perform(settings, &at_once, found, switch::forget(found, &sources))
+        perform(settings, &at_once, found, switch::forget(found, &sources))?;
+        end_guard(name, true)
     })
 }
 
@@ -115,7 +215,8 @@ pub(super) fn remove(settings: &Settings, name: &str) -> Result<(), Refusal> {
     }
     let at_once = Activate::none(name, Duration::ZERO);
     change(name, |found| {
-        perform(settings, &at_once, found, switch::remove(found))
+        perform(settings, &at_once, found, switch::remove(found))?;
+        end_guard(name, true)
     })
 }
 
@@ -160,13 +261,23 @@ fn perform_one(settings: &Settings, request: &Activate, found: &Found, step: Ste
         Step::Save(state) => store().save(name, &state)?,
         Step::RunUnits(copy) => {
             let copy = copy.map(|copy| store().installed(name, &copy));
-            units::run(settings, request, copy.as_ref()).map_err(Refusal::NotStarted)?;
+            // In an undo, neither half may keep the other from going back.
+            let written = system_files::run(name, copy.as_ref(), request.repairs);
+            let started = units::run(settings, request, copy.as_ref());
+            written.and(started).map_err(Refusal::NotStarted)?;
         }
-        Step::RewriteUnits(copy) => units::rewrite(settings, &store().installed(name, &copy))?,
+        Step::RewriteUnits(copy) => {
+            let copy = store().installed(name, &copy);
+            let restored = system_files::restore(&copy, Some(&BTreeSet::new()));
+            units::rewrite(settings, &copy).and(restored)?;
+        }
         Step::RestartServices => {
             units::restart(name)?;
             // The old processes had the withdrawn values until now.
             secrets::set_masked_since(name, SystemTime::now());
+        }
+        Step::FailAsMissing if !request.is_healthy && found.state.has_undone_trial() => {
+            return Err(Refusal::Undone);
         }
         Step::FailAsMissing => {
             let cause = format!("the root runner lacks this version of {name}; install it again");

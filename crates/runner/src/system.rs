@@ -47,7 +47,15 @@ pub(super) fn check(copy: &Installed, manifest: &Manifest, service: &Service) ->
             service.program
         ));
     }
-    program(service, &copy.dir)?;
+    if !service.is_container() {
+        program(service, &copy.dir)?;
+    }
+    if service.memory.is_some() && !has_memory_controller() {
+        tracing::warn!(
+            "the kernel enforces no limit on memory, so that of the service {} has no effect",
+            service.name
+        );
+    }
     if service
         .ready_port
         .as_ref()
@@ -59,6 +67,11 @@ pub(super) fn check(copy: &Installed, manifest: &Manifest, service: &Service) ->
         secrets::fill(copy, manifest, service, template)?;
     }
     label_for_selinux(copy, service)
+}
+
+fn has_memory_controller() -> bool {
+    let unified = fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").unwrap_or_default();
+    unified.contains("memory") || Path::new("/sys/fs/cgroup/memory").exists()
 }
 
 /// `release` is the output of `systemctl --version`, such as `systemd 239 (239-82.el8)`.

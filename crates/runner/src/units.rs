@@ -17,6 +17,7 @@ use palyra_host::systemd::call;
 use tokio::runtime::Handle;
 
 use super::{Activate, Settings, UNITS, secrets, system};
+use crate::containers::Container;
 use crate::services::{self, Postponement, bundle_of, label, unit};
 
 /// The directory, in [`UNITS`], with a link for each unit that starts at boot.
@@ -95,6 +96,9 @@ fn prepare(settings: &Settings, copy: &Installed) -> Result<BTreeMap<String, Wan
     for service in &head.manifest().services {
         secrets::write_templates(copy, head.manifest(), service)?;
         system::label_for_selinux(copy, service)?;
+        if service.is_container() {
+            Container::of(copy, service)?.write_script()?;
+        }
         let wanted = Wanted {
             text: text::of(settings, copy, head.manifest(), service)?,
             is_ordered: !service.after.is_empty(),

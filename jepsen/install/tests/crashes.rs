@@ -13,14 +13,14 @@ use crate::machine::Step::{self, Configure, Decide, Install, Remove, Rollback};
 use crate::mounted::Mounted;
 
 /// The worst case for a missing sync.
-const LOSE_ALL: PowerLoss = PowerLoss {
+pub(crate) const LOSE_ALL: PowerLoss = PowerLoss {
     keep: Keep::Nothing,
     strict_dir: true,
     seed: 0,
 };
 
 /// Returns the endings to try at one point. `None` is a kill. `PALYRA_INSTALL_SEEDS` is the number of random cuts.
-fn endings(point: u64) -> Vec<Option<PowerLoss>> {
+pub(crate) fn endings(point: u64) -> Vec<Option<PowerLoss>> {
     let seeds: u64 = std::env::var("PALYRA_INSTALL_SEEDS").map_or(1, |text| text.parse().unwrap());
     let random = (point * seeds..(point + 1) * seeds).map(|seed| PowerLoss {
         keep: [Keep::Scatter, Keep::Torn, Keep::PerFile, Keep::Prefix][seed as usize % 4],

@@ -6,11 +6,14 @@
 //!                                               └─ without a trial ─────────────────┘
 //! ```
 //!
+//! `Reaching` may come before `Accepting`, and as a rehearsal before `Importing` or a removal.
+//!
 //! Nothing has changed before the commit. An agent that finds a trial in the stored state commits and starts it again.
 
 use super::chores::{AFTER_CHANGE, Chore};
 use super::finding::{Finding, Kind, SETTLED_AFTER};
 use super::proof::{self, Judgement, Proof};
+use super::reach::{Reach, Subject};
 use super::watch::{self, Watch};
 use super::{
     Action, Answer, Conclusion, Effect, Health, JobError, Life, Millis, Observation, Order, Profile,
@@ -34,6 +37,8 @@ pub(super) enum Phase {
     /// The root runner starts the version that is on trial.
     Starting,
     Trying(Proof),
+    /// Looks whether the machine can still connect to the cluster.
+    Reaching(Reach),
     /// The trial has passed with this observation, and the state that says so is being stored.
     Accepting(Box<State>, Observation),
     /// The trial has failed. The output of these services is read first, while their secrets can still be masked.
@@ -51,10 +56,11 @@ pub(super) enum Phase {
 
 impl Phase {
     pub(super) fn allows_retries(&self) -> bool {
-        matches!(
-            self,
-            Phase::Idle | Phase::Trying(_) | Phase::Failing { .. } | Phase::Verifying(_)
-        )
+        match self {
+            Phase::Idle | Phase::Trying(_) | Phase::Failing { .. } | Phase::Verifying(_) => true,
+            Phase::Reaching(reach) => reach.allows_retries(),
+            _ => false,
+        }
     }
 }
 
@@ -166,6 +172,7 @@ impl Life {
                 Some(profile) => return Some(self.observe(Proof::look(profile, true))),
                 None => self.undo(Failure::not_started("its manifest is damaged"), String::new()),
             },
+            Phase::Reaching(reach) => return self.advance_reach(reach, is_cancelled),
             Phase::Accepting(state, _) => return Some(Effect::Run(Action::Save(state))),
             Phase::Failing { undo_at, .. } if self.now < undo_at => return Some(self.sleep_until(undo_at)),
             Phase::Failing { services, .. } | Phase::Explaining(services) => {
@@ -228,6 +235,10 @@ impl Life {
                 self.observe_at = self.now;
                 self.phase = Phase::Trying(Proof::until(self.now + self.start_within()));
             }
+            (Phase::Starting, Err(error)) if error.code == code::UNDONE => {
+                self.undo(Failure::unconfirmed(), String::new());
+            }
+            (Phase::Reaching(reach), result) => self.on_reach_done(reach, result),
             (Phase::Starting, Err(error)) => self.fail_trial(Failure::not_started(&error.message), None),
             (Phase::Accepting(state, observation), Ok(_)) => self.on_accepted(*state, &observation),
             (Phase::Failing { failure, .. }, result) => self.undo(failure, output_of(result)),
@@ -251,10 +262,8 @@ impl Life {
                 match proof.judge_trial(self.now, &profile, trial, observation) {
                     Judgement::Open => {}
                     Judgement::Passed => {
-                        let mut accepted = self.state.clone();
-                        accepted.end_trial(None);
-                        accepted.unfinished = Some(Unfinished::Start);
-                        self.phase = Phase::Accepting(Box::new(accepted), observation.clone());
+                        let deadline = proof.deadline();
+                        self.conclude_trial(observation, deadline);
                     }
                     Judgement::Failed((failure, finding)) => self.fail_trial(failure, Some(&finding)),
                 }
@@ -297,6 +306,8 @@ impl Life {
         } else if let Some(pending) = self.pending().filter(|_| is_blocked) {
             let error = unfinished(&format!("nothing was changed, because the machine {pending}"));
             self.fail_before_commit(error, &[]);
+        } else if order == Order::Remove && self.needs_rehearsal() {
+            self.rehearse(Subject::Removal);
         } else if order == Order::Remove {
             self.remove();
         } else if order == Order::Rollback {
@@ -310,7 +321,8 @@ impl Life {
         }
     }
 
-    fn remove(&mut self) {
+    pub(super) fn remove(&mut self) {
+        self.needed_secrets = None;
         if let Some(job) = &mut self.job {
             job.removed = self.state.current().map(|copy| copy.release.version.clone());
             job.is_changed = job.removed.is_some();
@@ -328,13 +340,25 @@ impl Life {
     fn on_staged(&mut self, copy: Unpacked, profile: Profile, is_rollback: bool, is_rewritten: bool) {
         let mut state = self.state.clone();
         state.is_rollback_due = false;
-        state.install(copy, profile.trial.is_some() && !is_rollback);
+        // The kept version may no longer fit the machine's network.
+        let has_trial = profile
+            .trial
+            .as_ref()
+            .is_some_and(|trial| !is_rollback || trial.reaches_cluster);
+        state.install(copy, has_trial);
         if let Some(job) = &mut self.job {
             job.is_changed = state != self.state || is_rewritten || self.difference.is_some();
             state.begin_trial(Some(&job.id));
         }
         state.unfinished = state.tried().is_none().then_some(Unfinished::Start);
-        self.phase = Phase::Importing(Box::new(Next { state, profile }));
+        let is_unchecked =
+            !profile.has_system_files && !profile.trial.as_ref().is_some_and(|trial| trial.reaches_cluster);
+        let next = Box::new(Next { state, profile });
+        if is_unchecked && self.needs_rehearsal() {
+            self.rehearse(Subject::Replacement(next));
+        } else {
+            self.phase = Phase::Importing(next);
+        }
     }
 
     /// Begins a trial again that the stop of an earlier agent has interrupted.
@@ -353,6 +377,7 @@ impl Life {
         }
         self.state = next.state;
         self.profile = Some(next.profile);
+        self.needed_secrets = None;
         if let Some(tried) = self.state.tried() {
             self.progress(format!("trying version {}", tried.release.version));
             self.chores.add([Chore::Offer]);
@@ -361,6 +386,14 @@ impl Life {
             self.chores.add(AFTER_CHANGE);
             self.phase = Phase::Verifying(None);
         }
+    }
+
+    /// Stores that the version on trial has passed.
+    pub(super) fn accept(&mut self, observation: Observation) {
+        let mut accepted = self.state.clone();
+        accepted.end_trial(None);
+        accepted.unfinished = Some(Unfinished::Start);
+        self.phase = Phase::Accepting(Box::new(accepted), observation);
     }
 
     fn on_accepted(&mut self, state: State, observation: &Observation) {
@@ -386,7 +419,7 @@ impl Life {
     }
 
     /// Ends the trial, and goes back. A version that has failed cannot postpone that.
-    fn undo(&mut self, failure: Failure, output: String) {
+    pub(super) fn undo(&mut self, failure: Failure, output: String) {
         self.progress(format!("going back, because the new version {}", failure.reason));
         self.state.end_trial(Some(failure));
         if let Some(verdict) = &mut self.state.last {
@@ -397,14 +430,14 @@ impl Life {
         self.start_current();
     }
 
-    fn undo_cancelled(&mut self) {
+    pub(super) fn undo_cancelled(&mut self) {
         self.undo(Failure::cancelled(), String::new());
         if let Some(job) = &self.job {
             self.postpone_until = job.postpone_until;
         }
     }
 
-    fn start_current(&mut self) {
+    pub(super) fn start_current(&mut self) {
         self.state.unfinished = Some(Unfinished::Start);
         self.chores.add([Chore::Save]);
         self.chores.add(AFTER_CHANGE);
@@ -444,11 +477,15 @@ impl Life {
 
     /// Fails a job that has changed nothing. The chores delete what it has prepared.
     fn abandon(&mut self, error: Error, chores: &[Chore]) {
-        if let Some(job) = &mut self.job {
-            job.error = Some(JobError::Step(error));
-        }
+        self.fail_job(JobError::Step(error));
         self.chores.add(chores.iter().copied());
         self.phase = Phase::Finishing;
+    }
+
+    pub(super) fn fail_job(&mut self, error: JobError) {
+        if let Some(job) = &mut self.job {
+            job.error = Some(error);
+        }
     }
 
     fn finish(&mut self) {
@@ -530,10 +567,14 @@ impl Life {
     }
 
     fn verdict_of(&self, job: &Job) -> Option<&Verdict> {
-        self.state.last.as_ref().filter(|verdict| verdict.job == job.id)
+        // All retried rollbacks have the empty id.
+        self.state
+            .last
+            .as_ref()
+            .filter(|verdict| verdict.job == job.id && !job.id.is_empty())
     }
 
-    fn start_within(&self) -> Millis {
+    pub(super) fn start_within(&self) -> Millis {
         let trial = self.running_profile().and_then(|profile| profile.trial.as_ref());
         trial.map_or(0, |trial| trial.start_within_ms)
     }
@@ -548,7 +589,7 @@ impl Life {
         }
     }
 
-    fn progress(&mut self, message: String) {
+    pub(super) fn progress(&mut self, message: String) {
         let job = self.job.as_ref().map_or(String::new(), |job| job.id.clone());
         self.effects.push(Effect::Progress(job, message));
     }

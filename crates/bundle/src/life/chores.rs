@@ -247,10 +247,14 @@ impl Life {
     /// runner recognises the verdict of a trial by the configuration's digest.
     pub(super) fn withdraw_secrets(&mut self) {
         let held = &std::mem::take(&mut self.to_withdraw) & &(&self.state.secrets() | &self.orphaned_secrets);
-        if held.is_subset(&self.state.withdrawn) {
-            return;
+        let held = self.set_file_secrets_aside(&held);
+        if !held.is_subset(&self.state.withdrawn) {
+            self.begin_withdrawal(held);
         }
-        self.state.withdrawn.extend(held);
+    }
+
+    pub(super) fn begin_withdrawal(&mut self, sources: BTreeSet<String>) {
+        self.state.withdrawn.extend(sources);
         self.watch = Watch::changing(self.now);
         self.chores.add([Chore::Save, Chore::Forget]);
     }

@@ -107,6 +107,15 @@ pub enum Action {
     /// Have the root runner run the services of a version. The error has the code [`crate::code::NOT_STARTED`] if the
     /// runner has ended its trial, and only the services are not as they should be.
     Activate(Activation),
+    /// Have the root runner restore the originals of the current version's system files until the next request: of those
+    /// with the secrets of these sources, or of all. The error has the code [`crate::code::NOT_STARTED`] if the runner
+    /// could not write the files again.
+    Rehearse(Option<BTreeSet<String>>),
+    /// Make a new connection to the cluster.
+    Dial,
+    /// Ask the root runner whether the units that it has reloaded run. The error has the code [`crate::code::UNDONE`] if
+    /// the runner has ended the trial or the rehearsal by itself.
+    Confirm,
     /// Have the root runner delete the secrets with these sources, and restart the services without them.
     Forget(BTreeSet<String>),
     /// Have the root runner remove the bundle's services, files and secrets.
@@ -178,6 +187,10 @@ pub struct Profile {
     pub services: Vec<String>,
     /// The checks that say whether the bundle works: that of its trial, or else all.
     pub checks: Vec<String>,
+    /// Whether the bundle owns system files.
+    pub has_system_files: bool,
+    /// The names of the credentials in those files.
+    pub file_secrets: Vec<String>,
 }
 
 impl Profile {
@@ -198,6 +211,12 @@ impl Profile {
                 .map(|service| service.name.clone())
                 .collect(),
             checks,
+            has_system_files: !manifest.system_files.is_empty(),
+            file_secrets: manifest
+                .system_files
+                .iter()
+                .flat_map(|file| file.secrets.clone())
+                .collect(),
         }
     }
 

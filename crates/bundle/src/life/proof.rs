@@ -34,6 +34,10 @@ impl Proof {
         }
     }
 
+    pub(super) fn deadline(&self) -> Millis {
+        self.deadline
+    }
+
     /// A trial depends only on the check that it names.
     pub(super) fn look(profile: &Profile, is_trial: bool) -> Look {
         let has_checks = !is_trial || profile.has_trial_check();

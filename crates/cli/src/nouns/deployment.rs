@@ -158,6 +158,7 @@ impl Proceeding {
             .iter()
             .chain(&preview.departures)
             .for_each(|text| note(&format!("warning: {text}")));
+        preview.notes.iter().for_each(|text| note(text));
         if self.dry_run {
             view::change(global.out(), &preview)?;
         }

@@ -90,6 +90,10 @@ pub(crate) fn preview(change: &DeploymentChange, summary: &str) -> Result<Vec<Se
             .map(|warning| problem("warn", warning, ""));
         sections.push(Section::new("Warnings", Body::Notes(warnings.collect())));
     }
+    if !change.notes.is_empty() {
+        let notes = change.notes.iter().map(|note| problem("info", note, ""));
+        sections.push(Section::new("Downloads", Body::Notes(notes.collect())));
+    }
     Ok(sections)
 }
 

@@ -15,6 +15,8 @@ use crate::components::streams::Pipe;
 pub enum TransferRequest {
     /// A download.
     Get(GetBlob),
+    /// A download of the ranges that the client sends next.
+    GetRanges(GetBlob),
     /// An upload.
     Put(PutBlob),
 }
@@ -26,6 +28,9 @@ pub trait BlobStore: Send + Sync {
 
     /// Returns all bytes of a small blob, or `None` if this replica cannot read them. It blocks.
     fn read(&self, digest: &[u8; 32]) -> Option<Vec<u8>>;
+
+    /// Returns the last `length` bytes of a blob, or `None` if this replica cannot read them. It blocks.
+    fn read_last(&self, digest: &[u8; 32], length: u64) -> Option<Vec<u8>>;
 
     /// Returns the store's current numbers. It does not touch the disk.
     fn report(&self) -> BlobReport;

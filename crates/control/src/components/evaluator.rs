@@ -13,6 +13,7 @@ use palyra_state::{Digest, Id, Read, limits};
 use tokio::sync::Semaphore;
 
 use crate::base::sync::Mutex;
+use crate::components::blob_store::BlobStore;
 
 /// The capacity of the decision cache: enough for a few run queues at the maximum number of workers.
 const DECISIONS: usize = 32_768;
@@ -83,6 +84,7 @@ pub(crate) struct Scene<'a> {
     pub(crate) retry_ms: u64,
     /// How long the cluster needs to notice that a node is lost.
     pub(crate) notice_ms: u64,
+    pub(crate) blobs: Option<Arc<dyn BlobStore>>,
 }
 
 impl Evaluator {

@@ -11,5 +11,4 @@ pub(crate) mod registrar;
 pub(crate) mod route;
 mod search;
 pub(crate) mod session;
-pub mod survey;
 pub(crate) mod transport;

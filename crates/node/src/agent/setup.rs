@@ -88,7 +88,7 @@ impl Setup {
         crate::upgrade::trial_time(&owners)?;
         crate::bundles::services::max_postpone(&owners)?;
         crate::roles::egress::upstream(&owners, &|_| None)?;
-        let choice = choice(&owners, options)?;
+        let choice = Choice::of(options.transport.as_ref(), owners.transport.as_ref())?;
         let is_metered = link::is_metered(options.link.as_deref().or(owners.link.as_deref()), choice)?;
         link::check_service(is_metered, options.worker.is_some() || owners.worker.is_some())?;
         let rate = options.transfer_rate.as_ref().or(owners.transfer_rate.as_ref());
@@ -241,12 +241,6 @@ fn limit(name: &str, asked: Option<u32>, most: u32) -> Result<u32> {
             "correct the file, then: palyra node restart",
         )),
     }
-}
-
-/// Returns the transport selected by the option, or else by `node.toml`.
-fn choice(owners: &NodeConfig, options: &Options) -> Result<Choice> {
-    let wanted = options.transport.as_ref().or(owners.transport.as_ref());
-    wanted.map_or(Ok(Choice::Auto), |text| Choice::parse(text))
 }
 
 fn labels(owners: &NodeConfig, options: &Options) -> Result<BTreeMap<String, String>> {

@@ -1,6 +1,6 @@
 //! Drives the [`Life`] of each bundle in its own task: it passes events to [`life::step`], and performs the effects.
 //!
-//! Invariants: every decision is the life's; nothing here needs the cluster; once the agent is stopping, no further
+//! Invariants: every decision is the life's; only a trial that must reach the cluster needs it; once the agent is stopping, no further
 //! effect is performed, and the next agent continues from the stored state.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use super::drift::Inspector;
 use super::fetch::{DOWNLOADED, Fetched};
 use super::observe::Observer;
 use super::{Context, Job, names, services, stage};
-use crate::runner_client;
+use crate::{runner_client, survey};
 
 /// The mailbox of each bundle's task.
 #[derive(Default)]
@@ -231,6 +231,16 @@ impl Driver {
                 self.observer = Observer::default();
                 let request = services::request(&context.bundles.store, &name, &activation);
                 runner_client::activate(&context.data, request).await?;
+            }
+            Action::Rehearse(sources) => runner_client::rehearse(&name, sources).await?,
+            Action::Dial => {
+                let dialled = survey::dial(&context.data, &context.reloads.options()).await;
+                dialled.map_err(|cause| Error::new(code::IO, cause))?;
+            }
+            Action::Confirm => {
+                if let Some(running) = context.bundles.store.current(&name)? {
+                    runner_client::confirm(&context.data, &running).await?;
+                }
             }
             Action::Forget(sources) => runner_client::forget(&name, sources).await?,
             Action::Remove { postpone_ms } => {

@@ -4,11 +4,13 @@
 //! from the signed manifest; each capability leaves at most one unfinished download, which its next job resumes.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use palyra_bundle::{Error, HEAD_MAX, Head, Store, Verified, Version, check_name, code, platform};
+use palyra_bundle::{
+    Archive, Error, Files, HEAD_MAX, Head, Installed, Store, Verified, Version, check_name, code, platform,
+};
 use palyra_capability::Outcome;
 use palyra_client::blob::{
     FileRef, Holder, OnProgress, Progress, QUIET, Transfers, digest_text, parse_digest,
@@ -16,7 +18,7 @@ use palyra_client::blob::{
 use palyra_host::files::{Folder, make_dir};
 use serde::Deserialize;
 
-use super::{Bundles, explain, refusal};
+use super::{Bundles, changes, explain, refusal};
 use crate::base::long::Job;
 use crate::base::sys;
 use crate::runner_client;
@@ -29,7 +31,7 @@ pub(crate) const INPUT: &str = concat!(
     r#""required":["name","version","head"]}"#
 );
 /// The space that an installation leaves free, so that the agent can still write its ledger.
-const RESERVE: u64 = 16 << 20;
+pub(super) const RESERVE: u64 = 16 << 20;
 /// The space that a file may take beyond its size.
 const BLOCK: u64 = 4096;
 const MIB: u64 = 1 << 20;
@@ -54,23 +56,36 @@ struct Blob {
 pub(crate) struct Fetched {
     pub(crate) verified: Verified,
     /// `None` if the store has the files already.
-    archive: Option<PathBuf>,
+    download: Option<Download>,
+}
+
+enum Download {
+    Archive(PathBuf),
+    /// The tar stream that was rebuilt from the installed versions and the fetched changes.
+    Rebuilt(PathBuf),
 }
 
 impl Fetched {
-    /// Opens the archive for [`Store::stage`], which checks it.
-    pub(crate) fn archive(&self) -> palyra_bundle::Result<Box<dyn Read>> {
-        let Some(path) = &self.archive else {
-            return Ok(Box::new(io::empty()));
+    /// Passes the files to a call such as [`Store::stage`], which checks them.
+    pub(crate) fn with_files<T>(
+        &self,
+        install: impl FnOnce(Files<'_>) -> palyra_bundle::Result<T>,
+    ) -> palyra_bundle::Result<T> {
+        let open = |path: &Path| {
+            let file = File::open(path).map_err(|error| Error::io("read", path, &error))?;
+            Ok(io::BufReader::with_capacity(1 << 16, file))
         };
-        let file = File::open(path).map_err(|error| Error::io("read", path, &error))?;
-        Ok(Box::new(io::BufReader::with_capacity(1 << 16, file)))
+        match &self.download {
+            None => install(Files::Archive(&mut io::empty())),
+            Some(Download::Archive(path)) => install(Files::Archive(&mut open(path)?)),
+            Some(Download::Rebuilt(path)) => install(Files::Rebuilt(&mut open(path)?)),
+        }
     }
 }
 
 impl Drop for Fetched {
     fn drop(&mut self) {
-        if let Some(path) = &self.archive {
+        if let Some(Download::Archive(path) | Download::Rebuilt(path)) = &self.download {
             let _ = fs::remove_file(path);
         }
     }
@@ -117,7 +132,7 @@ pub(crate) async fn fetch(
     if let Some(verified) = find_stored(bundles, store, &name, &version, &digest).await? {
         return Ok(Fetched {
             verified,
-            archive: None,
+            download: None,
         });
     }
     let keys = bundles.keys();
@@ -132,7 +147,10 @@ pub(crate) async fn fetch(
     job.progress(0, &format!("checking {id}"));
     let path = dir.join("head");
     download(&id, "the manifest", (digest, head.size), &path, QUIET).await?;
-    let (store, asked, disk) = (store.clone(), id.clone(), dir.clone());
+    let installed = store.copies(&name);
+    let store = store.clone();
+    let asked = id.clone();
+    let disk = dir.clone();
     let (verified, is_needed) = blocking(move || {
         let bytes = fs::read(&path).map_err(|error| Error::io("read", &path, &error))?;
         let _ = fs::remove_file(&path);
@@ -153,22 +171,46 @@ pub(crate) async fn fetch(
     })
     .await?;
 
-    let archive = is_needed.then(|| dir.join("archive"));
-    if let Some(path) = &archive {
-        let wanted = verified
+    let mut download = None;
+    if is_needed {
+        let archive = verified
             .archive_for(&platform())
             .map_err(|error| outcome(&error))?;
-        let (message, shown) = (format!("downloading {id}"), AtomicU64::new(u64::MAX));
-        let report = |progress: Progress| {
-            let percent = progress.percent() * DOWNLOADED / 100;
-            if shown.swap(percent, Ordering::Relaxed) != percent {
-                job.progress(percent, &message);
-            }
-        };
-        let blob = (wanted.digest.clone(), wanted.size);
-        download(&id, &wanted.file_name(), blob, path, &report).await?;
+        download = Some(fetch_files(job, &id, archive, installed, &dir).await?);
     }
-    Ok(Fetched { verified, archive })
+    Ok(Fetched { verified, download })
+}
+
+/// Downloads the changes since the `installed` versions into `dir`, or else the whole archive.
+async fn fetch_files(
+    job: &Job<impl Sync>,
+    id: &str,
+    archive: &Archive,
+    installed: Vec<Installed>,
+    dir: &Path,
+) -> Result<Download, Outcome> {
+    let message = format!("downloading {id}");
+    let shown = AtomicU64::new(u64::MAX);
+    let report = |progress: Progress| {
+        let percent = progress.percent() * DOWNLOADED / 100;
+        if shown.swap(percent, Ordering::Relaxed) != percent {
+            job.progress(percent, &message);
+        }
+    };
+    let blob = (archive.digest.clone(), archive.size);
+    let source = changes::Source {
+        file: file_ref(id, &archive.file_name(), blob.clone()),
+        holder: holder(id),
+        dir,
+    };
+    match source.fetch(archive, installed, &report).await {
+        Ok(rebuilt) => return Ok(Download::Rebuilt(rebuilt)),
+        Err(changes::Failure::Interrupted(error)) => return Err(download_failed(&error)),
+        Err(changes::Failure::Unusable(cause)) => tracing::info!("downloading all of {id}, because {cause}"),
+    }
+    let path = dir.join("archive");
+    download(id, &archive.file_name(), blob, &path, &report).await?;
+    Ok(Download::Archive(path))
 }
 
 /// The version, if the store has it intact and with this head. A rollback then downloads nothing, and needs no space.
@@ -240,31 +282,40 @@ fn check_space(verified: &Verified, dir: &Path) -> palyra_bundle::Result<()> {
     }
 }
 
+fn file_ref(id: &str, part: &str, (digest, size): (String, u64)) -> FileRef {
+    let name = format!("{part} of {id}");
+    FileRef { name, digest, size }
+}
+
+fn holder(id: &str) -> Holder {
+    Holder {
+        kind: "bundle".to_owned(),
+        id: id.to_owned(),
+    }
+}
+
 async fn download(
     id: &str,
     part: &str,
-    (digest, size): (String, u64),
+    blob: (String, u64),
     path: &Path,
     progress: OnProgress<'_>,
 ) -> Result<(), Outcome> {
-    let name = format!("{part} of {id}");
-    let file = FileRef { name, digest, size };
-    let holder = Holder {
-        kind: "bundle".to_owned(),
-        id: id.to_owned(),
-    };
+    let file = file_ref(id, part, blob);
     let done = Transfers::of_node()
-        .download(&file, &holder, path, progress)
+        .download(&file, &holder(id), path, progress)
         .await;
-    done.map_err(|error| {
-        let next = match &error.next {
-            _ if error.code == "E2500" => "the cluster no longer has this version; palyra bundle push FILE",
-            next if next.is_empty() => "palyra doctor",
-            next => next,
-        };
-        Outcome::failed(
-            "download_failed",
-            format!("{}: {}; next: {next}", error.code, error.message),
-        )
-    })
+    done.map_err(|error| download_failed(&error))
+}
+
+fn download_failed(error: &palyra_client::Error) -> Outcome {
+    let next = match &error.next {
+        _ if error.code == "E2500" => "the cluster no longer has this version; palyra bundle push FILE",
+        next if next.is_empty() => "palyra doctor",
+        next => next,
+    };
+    Outcome::failed(
+        "download_failed",
+        format!("{}: {}; next: {next}", error.code, error.message),
+    )
 }

@@ -2,7 +2,7 @@
 //! on the disk, and changes nothing that runs.
 
 use palyra_bundle::life::{Answer, Profile};
-use palyra_bundle::{Config, Files, Result, Unpacked, Verified, platform};
+use palyra_bundle::{Config, Result, Unpacked, Verified, platform};
 use palyra_types::limits::BUNDLE_FACTS;
 
 use super::fetch::Fetched;
@@ -26,7 +26,7 @@ pub(super) fn fetched(bundles: &Bundles, fetched: &Fetched, config: Option<Confi
         ));
     }
     bundles.fill_reserve();
-    let copy = store.stage(&new, &platform(), Files::Archive(&mut fetched.archive()?), config)?;
+    let copy = fetched.with_files(|files| store.stage(&new, &platform(), files, config))?;
     seal(bundles, &new, copy)
 }
 

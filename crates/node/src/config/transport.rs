@@ -18,6 +18,13 @@ pub enum Choice {
 }
 
 impl Choice {
+    /// Returns the transport selected by the option, or else by `node.toml`.
+    pub(crate) fn of(option: Option<&String>, in_file: Option<&String>) -> Result<Choice> {
+        option
+            .or(in_file)
+            .map_or(Ok(Choice::Auto), |text| Choice::parse(text))
+    }
+
     /// Parses `auto`, `quic`, `grpc` or `websocket`.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use palyra_bundle::store::Installed;
-use palyra_bundle::{AGENT, Files, Mode, Store, Verified, Version, code, platform};
+use palyra_bundle::{AGENT, Mode, Store, Verified, Version, code, platform};
 use palyra_capability::Outcome;
 use serde::Deserialize;
 use serde_json::Value;
@@ -193,12 +193,9 @@ async fn install(job: &Job, data: &DataDir, store: Store, has_bundle: bool) -> R
     );
     let (installed, verified) = blocking(move || {
         let installed = match &fetched {
-            Some(new) => Some(store.install(
-                &new.verified,
-                &platform(),
-                Files::Archive(&mut new.archive()?),
-                None,
-            )?),
+            Some(new) => {
+                Some(new.with_files(|files| store.install(&new.verified, &platform(), files, None))?)
+            }
             None => store.current(AGENT)?,
         };
         let installed = installed.ok_or_else(|| unusable("the kept version's files are gone"))?;

@@ -1,7 +1,8 @@
 //! The text of a service's unit.
 //!
 //! Invariants: a unit has only this file's settings, and the signer's words in quotes; it runs the runner's own copy of
-//! the files, as a user that nothing else has.
+//! the files, as a user that nothing else has. The unit of a container starts as root, so none of the signer's
+//! variables or programs is in its own settings.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -9,11 +10,14 @@ use std::os::unix::fs::MetadataExt;
 use palyra_bundle::{Installed, Manifest, Service};
 use palyra_host::systemd::systemd_quote;
 
-use crate::services::{DIRECTORY, label, unit};
+use crate::containers::{self, Container};
+use crate::services::{DIRECTORY, label, with_credentials};
 use crate::{Settings, secrets, system};
 
 /// systemd's own limit for a start, in seconds.
 const START_TIMEOUT: u64 = 90;
+/// The limit for the start of a container, in seconds. It may have to unpack its image again.
+const CONTAINER_START_TIMEOUT: u64 = 30 * 60;
 /// The start of the line that sets `HOME`. A service's own `env` follows it, and so takes precedence.
 const HOME: &str = "Environment=HOME=";
 
@@ -23,14 +27,16 @@ pub(super) fn of(
     manifest: &Manifest,
     service: &Service,
 ) -> Result<String, String> {
-    let label = label(&copy.name, &service.name);
-    let mut command = vec![systemd_quote(system::program(service, &copy.dir)?.as_os_str())];
-    command.extend(
-        service
-            .args
-            .iter()
-            .map(|argument| quote(&with_templates(argument, &label, service))),
-    );
+    let start = if service.is_container() {
+        let first_id = containers::first_id(&label(&copy.name, &service.name))?;
+        container_lines(copy, manifest, service, first_id)?
+    } else {
+        program_lines(settings, copy, manifest, service)?
+    };
+    Ok(with_common_lines(start, copy, service))
+}
+
+fn with_common_lines(start: Vec<String>, copy: &Installed, service: &Service) -> String {
     let mut lines = vec![
         "[Unit]".to_owned(),
         format!("Description={} {}: {}", copy.name, copy.version, service.name),
@@ -42,18 +48,53 @@ pub(super) fn of(
             .iter()
             .map(|other| format!("After={}", super::name_of(copy, other))),
     );
-    lines.push("StartLimitIntervalSec=0\n\n[Service]\nType=exec".to_owned());
+    lines.push("StartLimitIntervalSec=0\n\n[Service]".to_owned());
+    lines.extend(start);
+    lines.extend(service.memory_bytes().map(|bytes| format!("MemoryMax={bytes}")));
+    lines.extend(
+        service
+            .cpu_percent()
+            .map(|percent| format!("CPUQuota={percent}%")),
+    );
+    lines.extend([
+        format!("SyslogIdentifier={}", label(&copy.name, &service.name)),
+        "Restart=always\nRestartSec=2s\nTimeoutStopSec=30s\n\n[Install]\nWantedBy=multi-user.target\n"
+            .to_owned(),
+    ]);
+    sealed(&lines.join("\n"))
+}
+
+fn program_lines(
+    settings: &Settings,
+    copy: &Installed,
+    manifest: &Manifest,
+    service: &Service,
+) -> Result<Vec<String>, String> {
+    let label = label(&copy.name, &service.name);
+    let mut command = vec![systemd_quote(system::program(service, &copy.dir)?.as_os_str())];
+    let arguments = service
+        .args
+        .iter()
+        .map(|argument| with_credentials(argument, &label, service));
+    command.extend(arguments.map(|argument| quote(&argument)));
+    let own = service
+        .env
+        .iter()
+        .map(|(name, value)| format!("{name}={}", with_credentials(value, &label, service)));
+    // Only a command line expands variables, so only there is a dollar sign doubled.
+    let variables = own
+        .chain(variables(copy, manifest, service))
+        .map(|variable| quote(&variable).replace("$$", "$"));
+    let mut lines = vec!["Type=exec".to_owned()];
     lines.extend(waits(copy, manifest, service));
     lines.extend([
         format!("ExecStart={}", command.join(" ")),
         identity(copy),
         written(copy, service),
         format!("{HOME}/var/lib/{DIRECTORY}/{label}"),
-        format!("Environment={}", variables(copy, manifest, service)),
+        format!("Environment={}", Vec::from_iter(variables).join(" ")),
     ]);
-    for (name, file) in secrets::credentials(copy, service) {
-        lines.push(format!("LoadCredential={name}:{}", file.display()));
-    }
+    lines.extend(credentials(copy, service));
     lines.extend([
         "DynamicUser=yes".to_owned(),
         format!("SupplementaryGroups={}", service.groups.join(" ")),
@@ -63,42 +104,77 @@ pub(super) fn of(
             "InaccessiblePaths={}",
             quote(&format!("-{}", settings.data_dir.display()))
         ),
-        format!("SyslogIdentifier={label}"),
-        "Restart=always\nRestartSec=2s\nTimeoutStopSec=30s\n\n[Install]\nWantedBy=multi-user.target\n"
-            .to_owned(),
     ]);
-    Ok(sealed(&lines.join("\n")))
+    Ok(lines)
+}
+
+/// The unit is active only once the container runs. Its main process is then Podman's monitor, which exits with the
+/// container's status. The container stays in the unit's cgroup, so the unit's limits apply, and a stop leaves nothing.
+fn container_lines(
+    copy: &Installed,
+    manifest: &Manifest,
+    service: &Service,
+    first_id: u32,
+) -> Result<Vec<String>, String> {
+    let container = Container::of(copy, service)?;
+    let command = container.command(manifest, &variables(copy, manifest, service), first_id);
+    let changes = container.store().join("changes");
+    let mut lines = vec!["Type=notify\nNotifyAccess=all".to_owned()];
+    lines.extend(waits(copy, manifest, service));
+    lines.extend([
+        format!("TimeoutStartSec={CONTAINER_START_TIMEOUT}s"),
+        format!(
+            "ExecStart={}",
+            Vec::from_iter(command.iter().map(|word| quote(word))).join(" ")
+        ),
+        format!("ExecStopPost=-/bin/rm -rf {}", systemd_quote(changes.as_os_str())),
+        identity(copy),
+        written(copy, service),
+    ]);
+    lines.extend(credentials(copy, service));
+    lines.extend([
+        format!(
+            "RuntimeDirectory={DIRECTORY}/{}",
+            label(&copy.name, &service.name)
+        ),
+        format!(
+            "PrivateMounts=yes\nKillMode=mixed\nKillSignal={}",
+            container.stop_signal()
+        ),
+        "DevicePolicy=closed".to_owned(),
+    ]);
+    lines.extend(
+        service
+            .devices
+            .iter()
+            .map(|path| format!("DeviceAllow={path} rwm")),
+    );
+    Ok(lines)
 }
 
 fn quote(word: &str) -> String {
     systemd_quote(word.as_ref())
 }
 
-/// Replaces `{NAME}` with the path at which the service finds that filled template.
-fn with_templates(text: &str, label: &str, service: &Service) -> String {
-    let mut text = text.to_owned();
-    for template in &service.templates {
-        let path = format!("/run/credentials/{}/{}", unit(label), template.name());
-        for spelling in [template.name(), template.path(), &template.file] {
-            text = text.replace(&format!("{{{spelling}}}"), &path);
-        }
-    }
-    text
+fn credentials(copy: &Installed, service: &Service) -> Vec<String> {
+    let all = secrets::credentials(copy, service).into_iter();
+    all.map(|(name, file)| format!("LoadCredential={name}:{}", file.display()))
+        .collect()
 }
 
-fn variables(copy: &Installed, manifest: &Manifest, service: &Service) -> String {
-    let label = label(&copy.name, &service.name);
-    let mut all = Vec::new();
-    for (name, value) in &service.env {
-        all.push(format!("{name}={}", with_templates(value, &label, service)));
-    }
-    all.push(format!("PALYRA_BUNDLE_VERSION={}", copy.version));
-    all.push(format!("PALYRA_LOCK=/run/{DIRECTORY}/{label}"));
+/// The variables that Palyra gives every service.
+fn variables(copy: &Installed, manifest: &Manifest, service: &Service) -> Vec<String> {
+    let mut all = vec![
+        format!("PALYRA_BUNDLE_VERSION={}", copy.version),
+        format!(
+            "PALYRA_LOCK=/run/{DIRECTORY}/{}",
+            label(&copy.name, &service.name)
+        ),
+    ];
     if !manifest.settings.is_empty() {
         all.push(format!("PALYRA_SETTINGS={}", copy.settings_file().display()));
     }
-    // Only a command line expands variables, so only there is a dollar sign doubled.
-    Vec::from_iter(all.iter().map(|variable| quote(variable).replace("$$", "$"))).join(" ")
+    all
 }
 
 /// The lines with which each start of the service waits for the `ready_port` of those before it. They read the
@@ -188,6 +264,8 @@ pub(super) fn difference(text: &str, copy: &Installed, service: &Service) -> Opt
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn unit_of(service: &Service) -> String {
@@ -230,6 +308,73 @@ mod tests {
                 "{line}: {text}"
             );
         }
+    }
+
+    /// The unit of a container whose image has these settings.
+    fn container_unit(defaults: &serde_json::Value) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = dir.path().join("_images/blobs/sha256");
+        fs::create_dir_all(&blobs).unwrap();
+        let blob = |document: serde_json::Value| {
+            let digest = palyra_bundle::digest(document.to_string().as_bytes());
+            fs::write(blobs.join(&digest), document.to_string()).unwrap();
+            json!({"digest": format!("sha256:{digest}"), "annotations": {"org.opencontainers.image.ref.name": "web"}})
+        };
+        let image = blob(json!({"config": blob(json!({"config": defaults}))}));
+        fs::write(
+            dir.path().join("_images/index.json"),
+            json!({"manifests": [image]}).to_string(),
+        )
+        .unwrap();
+        let manifest =
+            Manifest::parse(include_bytes!("../../../bundle/tests/golden/containers.json")).unwrap();
+        let copy = Installed {
+            name: "till".to_owned(),
+            version: "4.2".parse().unwrap(),
+            digest: String::new(),
+            dir: dir.path().to_owned(),
+            config: palyra_bundle::Config::default(),
+        };
+        let service = &manifest.services[0];
+        with_common_lines(
+            container_lines(&copy, &manifest, service, 0x7000_0000).unwrap(),
+            &copy,
+            service,
+        )
+    }
+
+    #[test]
+    fn unit_of_a_container_has_its_limits_and_only_its_devices() {
+        let text = container_unit(&json!({"StopSignal": "SIGQUIT"}));
+        for line in [
+            "MemoryMax=67108864",
+            "CPUQuota=50%",
+            "DevicePolicy=closed",
+            "DeviceAllow=/dev/ttyUSB0 rwm",
+            "KillSignal=SIGQUIT",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line}: {text}");
+        }
+    }
+
+    #[test]
+    fn settings_of_an_image_cannot_reach_the_unit_or_root() {
+        let text = container_unit(&json!({
+            "Env": ["LD_PRELOAD=/a\nUser=root", "HOME"],
+            "WorkingDir": "/a\" \"--privileged",
+            "StopSignal": "SIGTERM\nExecStop=/bin/id",
+        }));
+        let is_injected = |line: &str| {
+            ["Environment", "User", "ExecStop="]
+                .iter()
+                .any(|key| line.starts_with(key))
+        };
+        assert!(!text.lines().any(is_injected), "{text}");
+        assert!(
+            text.contains(r#""--workdir=/a\" \"--privileged" "--rootfs""#),
+            "{text}"
+        );
+        assert!(!text.contains("--env=HOME"), "{text}");
     }
 
     #[test]

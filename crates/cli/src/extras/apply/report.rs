@@ -137,6 +137,9 @@ pub(super) fn warnings(files: &Files, answer: &ApplyConfigResponse) {
         for warning in &change.warnings {
             note(&format!("warning: {name}: {warning}"));
         }
+        for text in &change.notes {
+            note(&format!("{name}: {text}"));
+        }
         let effect = match change.action.as_str() {
             "create" => "is needed to create it",
             _ => "is not compared, and keeps its value",
@@ -209,6 +212,7 @@ pub(super) fn view(files: &Files, answer: &ApplyConfigResponse) -> Result<Value>
             "after": written(change.after.as_ref())?.map(|it| it.table),
             "hidden": change.hidden,
             "warnings": change.warnings,
+            "notes": change.notes,
             "secret": Some(key_text.unwrap_or(&change.created_secret)).filter(|text| !text.is_empty()),
         }));
     }

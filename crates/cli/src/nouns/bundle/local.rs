@@ -219,21 +219,23 @@ fn verify(global: &Global, Verify { file, trusted_keys }: &Verify) -> Result {
 }
 
 fn entries(signers: &[PublicKey], manifest: &palyra_bundle::Manifest) -> String {
-    let grants = [
-        ("root", manifest.needs_root()),
-        ("services", !manifest.services.is_empty()),
-    ];
-    let grants = String::from_iter(
-        grants
-            .iter()
-            .filter(|it| it.1)
-            .map(|it| format!("{} = true\n", it.0)),
-    );
-    let entries: Vec<String> = signers
-        .iter()
-        .map(|key| Trust::entry(key, &manifest.name) + &grants)
-        .collect();
+    let entries = Vec::from_iter(signers.iter().map(|key| Trust::entry_for(key, manifest)));
     entries.join("\n")
+}
+
+fn describe_trial(trial: &palyra_bundle::Trial, has_services: bool) -> String {
+    let subject = match trial.check.as_str() {
+        "" if has_services => "its services",
+        "" => "the machine",
+        check => check,
+    };
+    let time = palyra_types::duration(trial.healthy_for_ms);
+    let connection = if trial.reaches_cluster {
+        ", and a new connection to the cluster must work"
+    } else {
+        ""
+    };
+    format!("{subject} must be healthy for {time}{connection}")
 }
 
 /// Prints a bundle. `trusted_by` is the list that has accepted it.
@@ -258,17 +260,12 @@ fn show(global: &Global, file: &Path, head: &Head, trusted_by: Option<&Path>) ->
         trusted_by.map(|list| list.display().to_string()),
     );
     let services = Vec::from_iter(manifest.services.iter().map(|it| it.name.as_str()));
-    let trial = manifest.trial.as_ref().map(|it| {
-        let subject = if it.check.is_empty() {
-            "its services"
-        } else {
-            &it.check
-        };
-        format!(
-            "{subject} must be healthy for {}",
-            palyra_types::duration(it.healthy_for_ms)
-        )
-    });
+    let containers = Vec::from_iter(manifest.containers().map(|service| service.name.as_str()));
+    let system_files = Vec::from_iter(manifest.system_files.iter().map(|file| file.path.as_str()));
+    let trial = manifest
+        .trial
+        .as_ref()
+        .map(|trial| describe_trial(trial, !services.is_empty()));
     let item = json!({
         "name": manifest.name,
         "version": manifest.version,
@@ -279,6 +276,8 @@ fn show(global: &Global, file: &Path, head: &Head, trusted_by: Option<&Path>) ->
         "capabilities": capabilities,
         "tools": tools,
         "services": services,
+        "containers": containers,
+        "system_files": system_files,
         "trial": manifest.trial,
         "settings": manifest.settings,
         "secrets": manifest.credentials(),
@@ -295,6 +294,8 @@ fn show(global: &Global, file: &Path, head: &Head, trusted_by: Option<&Path>) ->
         ("capabilities", capabilities.join(", ")),
         ("tools", tools.join(", ")),
         ("services", services.join(", ")),
+        ("containers", containers.join(", ")),
+        ("system files", system_files.join("\n")),
         ("trial", trial.unwrap_or_default()),
         (
             "settings",

@@ -58,6 +58,7 @@ fn preview_set(scene: &Scene<'_>, set: &Set, actor: &Actor, changed: bool) -> Ch
             Vec::new()
         },
         departures: preview::departures(scene.view, &set.name, &set.spec),
+        notes: preview::downloads(scene, &plan),
         write: None,
         changed,
     })
@@ -152,6 +153,7 @@ impl Control {
             deployment: info.await.transpose()?,
             warnings,
             departures: Vec::new(),
+            notes: Vec::new(),
             write: Some(write),
             changed,
         })

@@ -4,6 +4,7 @@
 
 pub(crate) mod bundles;
 pub(crate) mod changes;
+pub(crate) mod downloads;
 pub(crate) mod health;
 pub(crate) mod info;
 pub(crate) mod jobs;

@@ -316,6 +316,7 @@ impl Planner<'_> {
             change: prepared.change,
         };
         change.warnings.extend(prepared.warnings);
+        change.notes = prepared.notes;
         if let Some(error) = prepared.obstacle {
             self.obstacles.push(self.problem(change, (error, None)));
         }

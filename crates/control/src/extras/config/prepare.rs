@@ -55,6 +55,7 @@ pub(super) struct Prepared {
     /// `None` if the object needs no command.
     pub(super) change: Option<Change>,
     pub(super) warnings: Vec<String>,
+    pub(super) notes: Vec<String>,
     /// The changes that the object's exported form does not show.
     pub(super) hidden: Vec<String>,
     pub(super) follow_up: Option<FollowUp>,
@@ -382,8 +383,9 @@ impl Context<'_> {
             prepared.hidden.push(cause.to_owned());
         }
         let plan = Plan::draft(view, &set, Principal::of(view, self.actor).unwrap_or_default());
-        prepared.warnings =
-            work::deployments::preview::warnings(&self.handle.scene(view, self.evaluator(view)), &plan);
+        let scene = self.handle.scene(view, self.evaluator(view));
+        prepared.warnings = work::deployments::preview::warnings(&scene, &plan);
+        prepared.notes = work::deployments::preview::downloads(&scene, &plan);
         prepared
             .warnings
             .extend(work::deployments::preview::departures(view, &name, &set.spec));
@@ -438,6 +440,7 @@ impl Context<'_> {
             (prepared.has_generated_secret).then(|| unseal(self.handle, &set.name, &set.secret_sealed));
         Ok(Prepared {
             hidden,
+            notes: Vec::new(),
             warnings,
             obstacle,
             follow_up: generated.transpose()?.map(FollowUp::ShowSecret),

@@ -10,7 +10,10 @@
 #   --trust-key KEY     an SSH public key that may sign upgrades of the agent. Can be repeated
 #   --trust-bundles A,B the bundles that these keys may sign. Default: palyra-agent
 #   --trust-root        these bundles may run programs as root
+#   --trust-paths A,B   these bundles may write these system files. With it, --trust-root allows nothing else
 #   --trust-services    these bundles may have services
+#   --trust-containers  these bundles may have containers
+#   --trust-devices A,B these bundles may have containers that use these devices
 #   PALYRA_FROM         the replicas to download from: HOST:PORT, separated by spaces
 #   PALYRA_INSTALL_DIR  the directory for the program. Default: /usr/local/bin for root, else ~/.local/bin
 #
@@ -153,12 +156,28 @@ trusted_list() {
         *,,* | *[!A-Za-z0-9,*._-]*) fail "--trust-bundles needs names with commas; nothing was installed" \
             "for example: --trust-bundles 'palyra-agent,acme-*'" ;;
     esac
-    names=$(printf '%s' "$bundles" | sed 's/,/", "/g')
     IFS=,
     for signer in $signers; do
-        printf '[[key]]\npublic_key = "%s"\nbundles = ["%s"]\n%b\n' "$signer" "$names" \
-            "${root:+root = true\n}${services:+services = true\n}"
+        printf '[[key]]\npublic_key = "%s"\n' "$signer"
+        list_line bundles "$bundles"
+        [ -z "$root$paths" ] || echo 'root = true'
+        list_line paths "$paths"
+        [ -z "$services" ] || echo 'services = true'
+        [ -z "$containers$devices" ] || echo 'containers = true'
+        list_line devices "$devices"
+        echo
     done
+}
+
+list_line() { # list_line KEY A,B
+    [ -z "$2" ] || printf '%s = ["%s"]\n' "$1" "$(printf '%s' "$2" | sed 's/,/", "/g')"
+}
+
+check_paths() { # check_paths OPTION=A,B
+    case ,${1#*=}, in
+        *,[!/]* | *[!A-Za-z0-9,/*._@+-]*) fail "${1%%=*} needs absolute paths with commas; nothing was installed" \
+            "for example: --trust-paths /etc/chrony,/etc/hosts --trust-devices '/dev/ttyUSB*'" ;;
+    esac
 }
 
 # With --manage, an upgrade of the agent also replaces the root runner, so a pattern such as '*' does not allow it.
@@ -263,17 +282,22 @@ main() {
     # If the line was saved with CRLF, its last option ends with a carriage return.
     cr=$(printf '\r')
     option='' signers='' bundles='' list='' units='' offers='' root='' services='' replaced=no
+    containers='' paths='' devices=''
     for word; do
         shift
         [ "$word" != "$cr" ] || continue
         word=$option${word%"$cr"} option=''
         case $word in
-            --trust-key | --trust-bundles | --manage | --port | --files) option=$word= ;;
+            --trust-key | --trust-bundles | --trust-paths | --trust-devices) option=$word= ;;
+            --manage | --port | --files) option=$word= ;;
             --manage=*) check_units "${word#*=}" && units=${units:+$units,}${word#*=} ;;
             --port=* | --files=*) add_offer "$word" ;;
             --ssh | --ssh=*) replaced=yes && set -- "$@" "$word" ;;
             --trust-root) root=yes ;;
             --trust-services) services=yes ;;
+            --trust-containers) containers=yes ;;
+            --trust-paths=*) check_paths "$word" && paths=${paths:+$paths,}${word#*=} ;;
+            --trust-devices=*) check_paths "$word" && devices=${devices:+$devices,}${word#*=} ;;
             --trust-key=*) add_trusted "${word#*=}" ;;
             --trust-bundles=*) bundles=${word#*=} ;;
             *) set -- "$@" "$word" ;;
@@ -282,7 +306,7 @@ main() {
     case $option in --manage=) check_units '' ;; --port= | --files=) add_offer "$option" ;; esac
     [ -z "$offers" ] || [ -n "$units" ] ||
         fail "--port and --files need --manage; nothing was installed" "add --manage none"
-    if [ -n "$option" ] || { [ -n "$bundles$root$services" ] && [ -z "$signers" ]; }; then
+    if [ -n "$option" ] || { [ -n "$bundles$root$services$containers$paths$devices" ] && [ -z "$signers" ]; }; then
         fail "a --trust option is incomplete; nothing was installed" "write: --trust-key 'ssh-ed25519 AAAA...'"
     fi
     [ -z "$signers" ] || list=$(bundles=${bundles:-palyra-agent} trusted_list)
@@ -298,7 +322,7 @@ main() {
     [ -z "$list" ] || install_trusted
     install_program
     start_agent "$@"
-    [ -z "$units" ] || [ -n "$root" ] || warn_of_pattern
+    [ -z "$units" ] || { [ -n "$root" ] && [ -z "$paths" ]; } || warn_of_pattern
 }
 
 { main "$@"; exit; }

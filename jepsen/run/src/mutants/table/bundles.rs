@@ -112,4 +112,10 @@ pub(super) const BUNDLES: &[Mutant] = &[
         "replay",
         &["trials.failed_versions_leave_no_trace"],
     ),
+    bundle(
+        ("S17", "life-cut-off-unnoticed"),
+        "A trial takes the open session for a new connection",
+        "firewall",
+        &["reach.version_that_blocks_new_connections_is_undone"],
+    ),
 ];

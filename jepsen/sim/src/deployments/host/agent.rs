@@ -162,6 +162,9 @@ impl Host {
             Action::Activate(activation) => self.ask_runner(|host| host.activate(&activation))?,
             Action::Forget(sources) => self.ask_runner(|host| host.forget(&sources))?,
             Action::Remove { .. } => self.ask_runner(Host::remove)?,
+            Action::Rehearse(_) | Action::Dial | Action::Confirm => {
+                unreachable!("no build of the catalog has system files")
+            }
             Action::Offer => self.offer(),
             Action::Collect => {
                 if let Ok(state) = self.store.load() {

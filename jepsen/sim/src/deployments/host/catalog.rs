@@ -78,6 +78,7 @@ impl Build {
             start_within_ms: 8_000,
             healthy_for_ms: 4_000,
             restore_data: !services.is_empty() && random.percent(60),
+            reaches_cluster: false,
         };
         let manifest = format!("{edition} {number}");
         let digest = palyra_bundle::digest(manifest.as_bytes());
@@ -94,6 +95,8 @@ impl Build {
                 trial: (has_check || !services.is_empty()).then_some(trial),
                 services,
                 checks: Vec::from_iter(has_check.then(|| "sells".to_owned())),
+                has_system_files: false,
+                file_secrets: Vec::new(),
             },
         }
     }

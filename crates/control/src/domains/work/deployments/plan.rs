@@ -27,6 +27,7 @@ impl Control {
             wall_ms: self.wall_time_estimate(),
             retry_ms: u64::try_from(self.timings().suspect_for.as_millis()).unwrap_or(u64::MAX),
             notice_ms: self.notice_ms(),
+            blobs: self.blob_store(),
         }
     }
 }

@@ -11,6 +11,7 @@ use super::need::Need;
 use super::plan::{Plan, Scene};
 use crate::base::selector::name_or_id;
 use crate::domains::work::rollouts::bundles::Reported;
+use crate::domains::work::rollouts::downloads::Downloads;
 use crate::domains::work::rollouts::results::Names;
 use crate::domains::work::rollouts::selection::{Matcher, selected, selector_warnings};
 use crate::domains::work::rollouts::{bundles, pacing};
@@ -95,6 +96,12 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
             .then(|| format!("it stays paused: palyra deployment resume {name}")),
     );
     all
+}
+
+/// Estimates what the nodes would download for the plan's latest revision.
+pub(crate) fn downloads(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
+    let nodes = plan.nodes(scene.view).into_iter().map(|(id, _)| id);
+    Downloads(scene.blobs.clone()).notes(scene.view, &plan.latest.wanted.content, nodes)
 }
 
 /// Names the machines that the stored deployment selects, and this spec does not.

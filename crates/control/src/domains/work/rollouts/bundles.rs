@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use palyra_bundle::{ANY, Report, Version};
-use palyra_state::bundles::Content;
+use palyra_state::bundles::{Content, Part};
 use palyra_state::names::{AGENT, BUNDLE_CAPABILITIES, INSTALL, KEYS, ROLLBACK, UNINSTALL, UPGRADE};
 use palyra_state::rollouts::{self, Rollout, Selection, Start};
 use palyra_state::{Feature, Id, Read, cluster, facts, nodes};
@@ -227,12 +227,16 @@ pub(super) fn installed_by(view: &dyn Read, start: &Start) -> Result<Option<Cont
     Ok(Some(content))
 }
 
-/// Whether the bundle has an archive for a node's platform, which is written like `linux/x86_64`.
-fn fits(content: &Content, platform: &str) -> bool {
+/// The archive that a node takes. Its platform is written like `linux/x86_64`.
+pub(super) fn archive_for<'a>(content: &'a Content, platform: &str) -> Option<&'a Part> {
     let (system, arch) = platform.split_once('/').unwrap_or((platform, ""));
     let exact = format!("{system}-{}", if arch == "arm" { "armv7" } else { arch });
-    (content.archives.iter())
-        .any(|archive| [exact.as_str(), system, ANY].contains(&archive.platform.as_str()))
+    let find = |wanted: &str| content.archives.iter().find(|archive| archive.platform == wanted);
+    [exact.as_str(), system, ANY].into_iter().find_map(find)
+}
+
+fn fits(content: &Content, platform: &str) -> bool {
+    archive_for(content, platform).is_some()
 }
 
 fn lacks_platform(content: &Content) -> String {

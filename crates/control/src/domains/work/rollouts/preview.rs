@@ -10,6 +10,7 @@ use palyra_state::{Code, Id, Read, Reject, approvals, duration, files};
 
 use super::bundles::{self, Versions};
 use super::changes::Change;
+use super::downloads::Downloads;
 use super::results::Names;
 use super::selection::{self, selected, trusted_name};
 use super::{info, pacing, rights, spec, window};
@@ -391,6 +392,7 @@ impl Control {
         }
         let (actor, wall_ms) = (caller.actor(), self.wall_time_estimate());
         let notice_ms = self.notice_ms();
+        let downloads = Downloads(self.blob_store());
         let previewed = self.evaluate(move |view, evaluator| {
             let mut start = spec::start_of(view, &request.spec.unwrap_or_default())?;
             palyra_state::rights::require_objects(view, &actor, &start.clone().into())?;
@@ -399,6 +401,12 @@ impl Control {
             let owner =
                 Principal::of(view, &actor).ok_or_else(|| Reject::new(Code::NoSuchOperator, [&actor]))?;
             let mut response = preview(view, evaluator, &start, owner);
+            if let Ok(Some(content)) = bundles::installed_by(view, &start)
+                && start.capability == palyra_state::names::INSTALL
+            {
+                let nodes = selected(view, &start.selection).map(|(id, _)| id);
+                response.notes.extend(downloads.notes(view, &content, nodes));
+            }
             if response.total > limits::TARGETS {
                 let cause = format!(
                     "it selects {} nodes; the limit is {}",

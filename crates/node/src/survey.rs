@@ -1,4 +1,5 @@
-//! [`survey`]: tries every way to every address of a cluster, for `palyra node check-network`.
+//! [`survey`]: tries every way to every address of a cluster, for `palyra node check-network`. The agent
+//! uses the same handshakes to see whether a change has cut the machine off.
 //!
 //! Invariants: only handshakes are made, so no PIN, ticket or enrolment key is used; nothing is written.
 
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all, select_ok};
 use palyra_client::way::{self, Way};
 use palyra_client::{ConnectErrorKind, QuicOptions, connect, quic, wall_ms};
 use palyra_host::error::{Error, Kind, Result};
@@ -18,10 +19,14 @@ use rustls::ClientConfig;
 use serde::Serialize;
 use tokio::time::Instant;
 
+use crate::config::options::Options;
 use crate::config::transport::Choice;
 use crate::data_dir::DataDir;
 use crate::identity::pair::PairMethod;
 use crate::network::{self, Ways};
+
+/// How long [`dial`] waits for a handshake on a fast link.
+const DIAL_WAIT: Duration = Duration::from_secs(5);
 
 /// The result of one way to one address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -125,7 +130,14 @@ pub async fn survey(data_dir: &Path, method: &PairMethod) -> Result<Vec<Row>> {
                 "copy the whole ticket or enrolment key",
             ));
         }
-        (_, endpoints) if endpoints.is_empty() => paired(data.as_ref(), data_dir)?,
+        (_, endpoints) if endpoints.is_empty() => {
+            if let Some(data) = &data
+                && let Some(record) = data.record()?
+            {
+                Ways::read(data).use_addresses(&record.replicas);
+            }
+            paired(data.as_ref(), data_dir)?
+        }
         (PairMethod::Ticket(text), endpoints) => (
             Ticket::parse(text).map_or(Trust::Any, Trust::Ticket),
             unpaired(&endpoints)?,
@@ -167,6 +179,52 @@ pub async fn survey(data_dir: &Path, method: &PairMethod) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
+/// Resolves the replicas' names and makes a new connection to one, in a way that the running agent would use. Bundles
+/// travel over TCP, so that must work even if QUIC does.
+///
+/// Errors: the cause, for one of the addresses.
+pub(crate) async fn dial(data_dir: &Path, options: &Options) -> std::result::Result<(), String> {
+    let prepare = || {
+        let data = DataDir::open(data_dir)?;
+        let choice = Choice::of(options.transport.as_ref(), data.config()?.transport.as_ref())?;
+        let (trust, listeners) = paired(Some(&data), data_dir)?;
+        let mut streams = Vec::new();
+        let mut datagrams = Vec::new();
+        for (address, offset) in listeners {
+            if offset == NODE_PORT {
+                for path in way::settings(|settings| settings.paths(&address, offset, false)) {
+                    streams.push(over_tcp(path, trust.tls(offset)?, offset));
+                }
+            } else if offset == QUIC_PORT && choice == Choice::Quic {
+                datagrams.push(over_quic(address, trust.tls(offset)?));
+            }
+        }
+        Ok((streams, datagrams))
+    };
+    let (streams, datagrams) = prepare().map_err(|error: Error| error.message)?;
+    if !datagrams.is_empty() {
+        first_working(datagrams).await?;
+    }
+    first_working(streams).await
+}
+
+async fn first_working(handshakes: Vec<BoxFuture<'static, Row>>) -> std::result::Result<(), String> {
+    if handshakes.is_empty() {
+        return Err("the node knows no replica".to_owned());
+    }
+    let outcomes = handshakes.into_iter().map(|handshake| {
+        handshake.map(|row| match row.round_trip_ms {
+            Some(_) => Ok(()),
+            None => Err(format!("{}: {}", row.address, row.cause)),
+        })
+    });
+    let limit = palyra_client::link::stretch(DIAL_WAIT);
+    match tokio::time::timeout(limit, select_ok(outcomes)).await {
+        Ok(outcome) => outcome.map(drop),
+        Err(_) => Err(format!("no replica has responded within {}s", limit.as_secs())),
+    }
+}
+
 /// Addresses, each with its listener's offset from the base port.
 type Listeners = Vec<(Address, u16)>;
 
@@ -185,10 +243,10 @@ fn unpaired(endpoints: &[String]) -> Result<Listeners> {
 
 fn paired(data: Option<&DataDir>, dir: &Path) -> Result<(Trust, Listeners)> {
     let found = match data {
-        Some(data) => data.record()?.zip(data.credential()?).map(|both| (data, both)),
+        Some(data) => data.record()?.zip(data.credential()?),
         None => None,
     };
-    let Some((data, (record, credential))) = found else {
+    let Some((record, credential)) = found else {
         let message = format!(
             "{} holds no paired node, so there is no address to check",
             dir.display()
@@ -196,7 +254,6 @@ fn paired(data: Option<&DataDir>, dir: &Path) -> Result<(Trust, Listeners)> {
         let next = "name the cluster: palyra node check-network --enrol HOST:PORT, or --ticket-file FILE";
         return Err(Error::new(Kind::Usage, "N1171", message, next));
     };
-    Ways::read(data).use_addresses(&record.replicas);
     let mut listeners = Vec::new();
     for replica in &record.replicas {
         let own = [

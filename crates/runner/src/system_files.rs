@@ -1,0 +1,297 @@
+//! Derives a bundle's system files from a signed version, has the [`Ledger`] write them, and reloads their units.
+//!
+//! Invariants: a file's contents come only from a source that matches the signed manifest; a unit that did not run
+//! before a change is not started by it.
+
+mod validation;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use nix::unistd::{Group, Uid, User};
+use palyra_bundle::{Installed, Manifest, SystemFile, explain, platform};
+use palyra_host::systemd::call;
+
+use crate::ledger::{Entry, Ledger, Properties, Record, Wanted};
+use crate::services::has_selinux;
+use crate::{STORE, Settings, UNITS, secrets};
+
+fn ledger() -> Ledger {
+    Ledger {
+        dir: Path::new(STORE).join(".files"),
+        root: "/".into(),
+        spares: UNITS.into(),
+    }
+}
+
+/// Whether the bundle owns a path. That may be so although its record cannot be read.
+pub(super) fn are_owned_by(bundle: &str) -> bool {
+    ledger()
+        .record(bundle)
+        .map_or(true, |record| record.paths().next().is_some())
+}
+
+/// Whether the bundle's last change has written all its files.
+pub(super) fn are_written(bundle: &str) -> bool {
+    ledger()
+        .record(bundle)
+        .is_ok_and(|record| record.changed.is_empty())
+}
+
+/// The files of `copy`. One whose secret was withdrawn is left out, so its original returns: an empty value could turn
+/// a password off.
+fn wanted(copy: &Installed, manifest: &Manifest) -> Result<Vec<Wanted>, String> {
+    let has_secrets = |file: &&SystemFile| {
+        file.secrets
+            .iter()
+            .all(|name| copy.config.secrets.contains_key(name))
+    };
+    let complete = manifest.system_files.iter().filter(has_secrets);
+    complete
+        .map(|file| derive(copy, manifest, file).map_err(|why| format!("the file {}: {why}", file.path)))
+        .collect()
+}
+
+fn derive(copy: &Installed, manifest: &Manifest, file: &SystemFile) -> Result<Wanted, String> {
+    let source = file.source_in(&manifest.settings, &copy.config);
+    let archive = manifest.archive_for(&platform()).map_err(|error| error.message)?;
+    let listed = archive.files.iter().find(|listed| listed.path == source);
+    let listed = listed.ok_or(format!("the bundle has no file {source:?}"))?;
+    let location = copy.dir.join(&listed.path);
+    let bytes = fs::read(&location).map_err(|error| format!("{}: {error}", location.display()))?;
+    if palyra_bundle::digest(&bytes) != listed.digest {
+        return Err(format!("{} differs from the signed manifest", location.display()));
+    }
+    let secret = |name: &str| secrets::value(copy, name);
+    Ok(Wanted {
+        path: file.path.clone(),
+        entry: Entry {
+            properties: properties_of(file)?,
+            bytes: file.render(&manifest.settings, &copy.config, &bytes, &secret)?,
+        },
+        units: file.units().collect(),
+    })
+}
+
+/// Root needs no lookup, so a bundle that has damaged the list of users can still go back.
+fn properties_of(file: &SystemFile) -> Result<Properties, String> {
+    let (uid, own_group) = match file.owner.as_deref() {
+        None | Some("root") => (0, 0),
+        Some(owner) => match (owner.parse(), User::from_name(owner)) {
+            (Ok(uid), _) => {
+                let user = User::from_uid(Uid::from_raw(uid)).ok().flatten();
+                (uid, user.map_or(uid, |user| user.gid.as_raw()))
+            }
+            (_, Ok(Some(user))) => (user.uid.as_raw(), user.gid.as_raw()),
+            _ => return Err(format!("the machine has no user {owner}")),
+        },
+    };
+    let gid = match file.group.as_deref() {
+        None => own_group,
+        Some("root") => 0,
+        Some(name) => match (name.parse(), Group::from_name(name)) {
+            (Ok(gid), _) => gid,
+            (_, Ok(Some(group))) => group.gid.as_raw(),
+            _ => return Err(format!("the machine has no group {name}")),
+        },
+    };
+    Ok(Properties {
+        uid,
+        gid,
+        mode: file.bits().ok_or("its mode is invalid")?,
+        is_link: false,
+    })
+}
+
+/// Checks all files of a staged copy, whose secrets have been stored. `has_root` says whether its signers may run
+/// programs as root.
+pub(super) fn check(
+    settings: &Settings,
+    copy: &Installed,
+    manifest: &Manifest,
+    has_root: bool,
+) -> Result<(), String> {
+    if manifest.system_files.is_empty() {
+        return Ok(());
+    }
+    let mounts = fs::read("/proc/self/mountinfo").map_err(|error| error.to_string())?;
+    let mounts = String::from_utf8_lossy(&mounts);
+    let mut own = settings.files();
+    own.extend([settings.data_dir.clone(), settings.trusted_keys.clone()]);
+    own.extend(std::env::current_exe());
+    let mut all = Vec::new();
+    for file in &manifest.system_files {
+        let path = &file.path;
+        let refuse = |why: String| format!("the file {path}: {why}");
+        if own.iter().any(|own| Path::new(path).starts_with(own)) {
+            return Err(refuse("that path belongs to Palyra".to_owned()));
+        } else if mounts.lines().any(|line| line.split(' ').nth(4) == Some(path)) {
+            return Err(refuse("something is mounted there".to_owned()));
+        } else if let Some(name) = file
+            .secrets
+            .iter()
+            .find(|name| secrets::value(copy, name).is_none())
+        {
+            return Err(refuse(format!(
+                "it needs the secret {name}, which only a deployment brings"
+            )));
+        }
+        file.units()
+            .try_for_each(|unit| check_unit(&unit, settings, manifest))
+            .map_err(refuse)?;
+        all.push(derive(copy, manifest, file).map_err(refuse)?);
+    }
+    ledger().check(&copy.name, &all)?;
+    for (file, wanted) in manifest.system_files.iter().zip(&all) {
+        validation::run(copy, file, &wanted.entry.bytes, has_root)
+            .map_err(|why| format!("the file {}: {why}", file.path))?;
+    }
+    Ok(())
+}
+
+fn check_unit(unit: &str, settings: &Settings, manifest: &Manifest) -> Result<(), String> {
+    let is_brought = manifest
+        .system_files
+        .iter()
+        .any(|file| file.path.ends_with(&format!("/{unit}")));
+    if unit == format!("{}.service", settings.unit) {
+        Err("`reload` cannot name the agent's unit".to_owned())
+    } else if !is_brought && property(unit, "LoadState")? == "not-found" {
+        Err(format!("the machine has no unit {unit} to reload"))
+    } else {
+        Ok(())
+    }
+}
+
+fn property(unit: &str, name: &str) -> Result<String, String> {
+    call("systemctl", &["show", "--value", "-p", name, "--", unit]).map_err(|error| error.message)
+}
+
+/// A unit that has failed should run, and the new file may be its cure.
+fn should_run(unit: &str) -> bool {
+    property(unit, "ActiveState").is_ok_and(|state| state != "inactive")
+}
+
+/// Makes the system files of a bundle those of `copy`, or restores all originals. Without `repairs`, a file that
+/// somebody has edited since it was written stays.
+pub(super) fn run(bundle: &str, copy: Option<&Installed>, repairs: bool) -> Result<(), String> {
+    let head = copy
+        .map(Installed::head)
+        .transpose()
+        .map_err(|error| explain(&error))?;
+    let mut all = Vec::new();
+    let mut identity = String::new();
+    if let Some((copy, head)) = copy
+        .zip(head.as_ref())
+        .filter(|(_, head)| !head.manifest().system_files.is_empty())
+    {
+        all = wanted(copy, head.manifest())?;
+        identity = format!("{} {}", copy.digest, copy.config.digest());
+    }
+    let record = ledger().record(bundle)?;
+    if (all.is_empty() && record == Record::default())
+        || (!repairs && !identity.is_empty() && record.written == identity)
+    {
+        return Ok(());
+    }
+    let is_dropped = |path: &str| all.iter().all(|file| file.path != path);
+    let mut record = ledger().change(bundle, &all, &is_dropped, &should_run)?;
+    let reloaded = reload(&mut record);
+    if all.is_empty() {
+        // The originals are not the bundle's, so a unit that fails with them must not keep it installed.
+        record.to_reload.clear();
+        return ledger().save(bundle, &record);
+    } else if reloaded.is_ok() {
+        record.written = identity;
+    }
+    ledger().save(bundle, &record).and(reloaded)
+}
+
+/// Restores the originals of the files of `copy` that have one of the secrets with these sources, or else of all.
+pub(super) fn restore(copy: &Installed, sources: Option<&BTreeSet<String>>) -> Result<(), String> {
+    if !are_owned_by(&copy.name) {
+        return Ok(());
+    }
+    let is_withdrawn = |name: &String| {
+        let source = copy.config.secrets.get(name);
+        source.is_none_or(|source| sources.is_some_and(|all| all.contains(source)))
+    };
+    // Without the manifest, any file may have one of the secrets.
+    let head = copy.head().ok().filter(|_| sources.is_some());
+    let files = head.iter().flat_map(|head| &head.manifest().system_files);
+    let kept = Vec::from_iter(files.filter(|file| !file.secrets.iter().any(is_withdrawn)));
+    let is_dropped = |path: &str| kept.iter().all(|file| file.path != path);
+    if !ledger().record(&copy.name)?.paths().any(|path| is_dropped(path)) {
+        return Ok(());
+    }
+    let mut record = ledger().change(&copy.name, &[], &is_dropped, &should_run)?;
+    drop(reload(&mut record));
+    ledger().save(&copy.name, &record)
+}
+
+/// Has the units read the changed files. Those that fail stay in the record.
+fn reload(record: &mut Record) -> Result<(), String> {
+    let changed = std::mem::take(&mut record.changed);
+    if has_selinux() {
+        for path in &changed {
+            drop(call("restorecon", &["-i", path]));
+        }
+    }
+    if changed.iter().any(|path| path.contains("/systemd/")) {
+        call("systemctl", &["daemon-reload"]).map_err(|error| error.message)?;
+    }
+    let mut result = Ok(());
+    for unit in record.to_reload.clone() {
+        // A unit that has failed often would refuse to start for a while.
+        drop(call("systemctl", &["reset-failed", "--", &unit]));
+        // A reload does not apply a changed unit file.
+        let is_redefined = changed
+            .iter()
+            .any(|path| path.contains("/systemd/") && path.contains(&unit));
+        let verb = if is_redefined {
+            "restart"
+        } else {
+            "reload-or-restart"
+        };
+        match call("timeout", &["5m", "systemctl", verb, "--", &unit]) {
+            Ok(_) => _ = record.to_reload.remove(&unit),
+            Err(error) => {
+                tracing::warn!("{}", error.message.escape_debug());
+                result = result.and(Err(format!(
+                    "{unit} has failed to read its new files; on the machine: journalctl -u {unit}"
+                )));
+            }
+        }
+    }
+    result
+}
+
+/// Fails if a unit that ran before the bundle's last change has failed since it was reloaded.
+pub(super) fn check_units(bundle: &str) -> Result<(), String> {
+    for unit in ledger().record(bundle)?.running {
+        let state = property(&unit, "ActiveState")?;
+        if !["active", "reloading"].contains(&state.as_str()) || property(&unit, "NRestarts")? != "0" {
+            return Err(format!(
+                "{unit} has not kept running; on the machine: journalctl -u {unit}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Forgets which units ran, once no change of the bundle can be undone.
+pub(super) fn settle(bundle: &str) -> Result<(), String> {
+    let mut record = ledger().record(bundle)?;
+    record.running.retain(|unit| record.to_reload.contains(unit));
+    ledger().save(bundle, &record)
+}
+
+/// Names a system file that is not as `copy` has it.
+pub(super) fn difference(copy: &Installed) -> Result<Option<String>, String> {
+    let head = copy.head().map_err(|error| explain(&error))?;
+    let all = wanted(copy, head.manifest())?;
+    Ok(all
+        .iter()
+        .find_map(|file| Some(format!("{} {}", file.path, ledger().difference(file)?))))
+}
