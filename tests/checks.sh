@@ -42,7 +42,7 @@ check ci      rolling-upgrade   rolling_upgrade $previous_release
 check parts   console-basics    suite console form_input_survives markup_in_user_text_is_escaped
 check parts   api-story         suite api story
 check parts   week-basics       suite week disks services patches root_jobs root_bundles applications \
-    deployments migration conversion logins tools scrapes access contractor cuts restored theft
+    deployments migration conversion containers system_files logins tools scrapes access contractor cuts restored theft
 
 check full    real-registry     real registry 25 --nemesis power,partition:leader
 check full    upgrade-from-0.3  rolling_upgrade f36e38c
@@ -137,17 +137,18 @@ lint_scripts() {
         grep -vE '/(api|console|deploy|egress|kernel|models|observe|readme)/test.sh')
     shellcheck --external-sources "${suites[@]}" tests/{run,steps.sh,checks.sh,released/programs} .ci/{run,rustc} \
         cluster/{lab,lab-packages,measure-ssh,progress,workers.sh,example/api-call,example/bundle/greet} wasm/build \
-        cluster/example/pipelines/web/build \
-        crates/capability/src/standard.sh \
+        cluster/example/pipelines/web/build cluster/example/orders/make-images \
+        crates/capability/src/standard.sh crates/runner/src/containers/container.sh \
         crates/server/src/handlers/api/install.sh packaging/{removal.sh,deb/*} \
         packaging/{build-agent,build-windows-agent,package-agent,lib.sh,agent/{setup,postinst,prerm,postrm}}
 }
 
 lint_python() {
-    local venv=$cache/lint-tools sources=(tests/suites/{compat,locomo} cluster/example/{web-server,shop,pos}) output
+    local venv=$cache/lint-tools sources=(tests/suites/{compat,locomo} cluster/example/{web-server,shop,pos,orders})
+    local output
     output=$({ python3 -m venv "$venv" && "$venv/bin/pip" install -q ruff==0.17.8 mypy==2.5.0; } 2>&1) ||
         { echo "skipped: ruff and mypy: they cannot be installed: ${output##*$'\n'}"; return; }
-    "$venv/bin/ruff" check --no-cache tests cluster/example/{web-server,shop,pos} \
+    "$venv/bin/ruff" check --no-cache tests cluster/example/{web-server,shop,pos,orders} \
         --exclude=tests/suites/{api,deploy,egress,models,observe} &&
         "$venv/bin/mypy" --strict --cache-dir /dev/null "${sources[@]}"
 }
@@ -272,6 +273,8 @@ cluster_tests() { # cluster_tests TARGET ARGUMENT...
 
 harness_tests() {
     PALYRA_NEEDS=faults need_packages || return
+    command -v podman >/dev/null || [ "${PALYRA_INSTALL_TOOLS:-}" != 1 ] ||
+        install_packages --no-install-recommends podman crun || true
     build_tests --lib --bins --tests
     grep -E "/($harness)\$" "$scratch/programs" | run_programs "$@"
 }
@@ -388,7 +391,7 @@ bundle_mutants() {
     local only=()
     if ! can_cut_power; then
         echo "skipped: mutants S13 to S15: power cuts need root and FUSE"
-        only=(--only "$(seq -s, -f S%g 12),S16")
+        only=(--only "$(seq -s, -f S%g 12),S16,S17")
     fi
     jepsen mutants --level bundle "${only[@]}"
 }

@@ -8,8 +8,8 @@ cd "$(dirname "$0")/../../.."
 # `signers` and `theft` come last, because two machines then no longer trust the key with which other parts sign.
 parts=${*:-disks services patches root_jobs root_off root_bundles applications deployments pipelines upgrade
     conversion migration damage half_alive failed_rotation single_rollback check_with_secret other_systems full_disk
-    released_service package released_agent logins tools scrapes access contractor cuts restored site_lost signers
-    theft}
+    containers changes large_image system_files released_service package released_agent logins tools scrapes access
+    contractor cuts restored site_lost signers theft}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-week.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR
@@ -21,6 +21,8 @@ source=$PWD
 . tests/suites/week/applications.sh
 . tests/suites/week/deployments.sh
 . tests/suites/week/health.sh
+. tests/suites/week/containers.sh
+. tests/suites/week/system_files.sh
 . tests/suites/week/installations.sh
 . tests/suites/week/ports.sh
 . tests/suites/week/teams.sh
