@@ -33,6 +33,20 @@ impl Manifest {
     }
 }
 
+impl Defaults {
+    /// The signal that stops the image's program, or `None` if Podman's monitor would not pass that on.
+    #[must_use]
+    pub fn supported_stop_signal(&self) -> Option<&'static str> {
+        let wanted = self.stop_signal.as_deref().unwrap_or_default();
+        match wanted.to_ascii_uppercase().trim_start_matches("SIG") {
+            "" | "TERM" | "15" => Some("SIGTERM"),
+            "INT" | "2" => Some("SIGINT"),
+            "QUIT" | "3" => Some("SIGQUIT"),
+            _ => None,
+        }
+    }
+}
+
 impl Service {
     /// Whether the service has an image in place of a program.
     #[must_use]

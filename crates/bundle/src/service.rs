@@ -177,7 +177,11 @@ impl Service {
             Err("it has a line break or another control character; put a script into a file".to_owned())
         } else if self.texts().map(|text| text.len() + 1).sum::<usize>() > TEXT_MAX {
             Err(format!("it has more than {TEXT_MAX} bytes"))
-        } else if let Some(name) = self.env.keys().find(|name| !is_variable(name)) {
+        } else if let Some(name) = self
+            .env
+            .keys()
+            .find(|name| !is_variable(name, self.is_container()))
+        {
             Err(format!(
                 "{name:?} in `env` is not the name of a variable, or starts with PALYRA_"
             ))
@@ -276,11 +280,13 @@ fn is_wrong_reference(text: &str, template: &Template) -> bool {
     })
 }
 
-fn is_variable(name: &str) -> bool {
+/// systemd allows only a shell's names. Many images also read names with dots or dashes.
+fn is_variable(name: &str, is_container: bool) -> bool {
+    let others: &[u8] = if is_container { b"_.-" } else { b"_" };
     name.starts_with(|first: char| !first.is_ascii_digit())
         && name
             .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+            .all(|byte| byte.is_ascii_alphanumeric() || others.contains(&byte))
         && !name.starts_with("PALYRA_")
 }
 

@@ -174,6 +174,8 @@ fn key_that_could_not_take_effect_is_refused() {
         ("env.A = '{{ settings.a }}'", "does not declare"),
         ("memory = '1M'", "at least 32M"),
         ("cpus = 'half'", "number of cores"),
+        ("user = '1000:1000680000'", "ids up to 65535"),
+        ("env.'A*' = '1'", "not the name of a variable"),
     ] {
         let error = saved().read(&format!("{WEB}{keys}")).unwrap_err();
         assert!(error.message.contains(cause), "{keys}: {error}");
@@ -184,6 +186,21 @@ fn key_that_could_not_take_effect_is_refused() {
             .unwrap_err()
             .message
             .contains("only for a service with an `image`")
+    );
+}
+
+#[test]
+fn only_a_container_may_have_a_variable_with_a_dot() {
+    let variable = "env.'MQTT.SERVER' = 'broker'";
+    saved().read(&format!("{WEB}{variable}")).unwrap();
+    let program = saved().read(&format!(
+        "version = 1\n[[service]]\nname = 'a'\nprogram = 'sh'\n{variable}"
+    ));
+    assert!(
+        program
+            .unwrap_err()
+            .message
+            .contains("not the name of a variable")
     );
 }
 

@@ -218,14 +218,9 @@ impl<'a> Container<'a> {
         all
     }
 
-    /// The signal that stops the container. Podman's monitor passes on only these three.
+    /// The signal that stops the container.
     pub(super) fn stop_signal(&self) -> &'static str {
-        let wanted = self.image.defaults.stop_signal.as_deref().unwrap_or_default();
-        match wanted.to_ascii_uppercase().trim_start_matches("SIG") {
-            "INT" | "2" => "SIGINT",
-            "QUIT" | "3" => "SIGQUIT",
-            _ => "SIGTERM",
-        }
+        self.image.defaults.supported_stop_signal().unwrap_or("SIGTERM")
     }
 }
 

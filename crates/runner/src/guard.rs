@@ -1,5 +1,5 @@
-//! The guard: a unit that undoes a bundle's open change unless the agent confirms it in time. A system file can stop the
-//! agent, which would otherwise be the one to go back.
+//! The guard: a unit that undoes a bundle's open change unless the agent confirms it in time. A system file can stop
+//! the agent, which would otherwise be the one to go back.
 //!
 //! The unit waits, and then starts the runner with [`VARIABLE`]. After a reboot it waits again from the start, so that
 //! the agent can repeat the trial. It needs so little of the system that it also runs if the boot does not complete.

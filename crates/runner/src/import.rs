@@ -1,4 +1,5 @@
-//! The root runner's own copies of bundles: those with a `user`, services or system files, the agent's, and lists of trusted keys.
+//! The root runner's own copies of bundles: those with a `user`, services or system files, the agent's, and lists of
+//! trusted keys.
 //!
 //! Invariants: the runner checks signatures, digests and the order of versions itself; a list of keys replaces the
 //! present one only if both lists accept its signatures, and never a newer one.

@@ -5,9 +5,9 @@
 //! HASH          the contents of the original at the path with this hash
 //! ```
 //!
-//! Invariants: a path is in the record, durably and with its original, before it is first written, and leaves the record
-//! only after the original is back; so a bundle's own file is never taken for an original. A path is in one record at
-//! most. A change can be repeated after a crash at any point, with the same or with other files.
+//! Invariants: a path is in the record, durably and with its original, before it is first written, and leaves the
+//! record only after the original is back; so a bundle's own file is never taken for an original. A path is in one
+//! record at most. A change can be repeated after a crash at any point, with the same or with other files.
 
 mod place;
 #[cfg(test)]
@@ -73,6 +73,18 @@ impl Record {
     /// The paths that the bundle owns.
     pub fn paths(&self) -> impl Iterator<Item = &String> {
         self.owned.keys()
+    }
+
+    /// A unit that no file names any more may have read a file that is now being undone. So it is reloaded once more,
+    /// but need not run afterwards.
+    fn release_unnamed_units(&mut self) {
+        for unit in std::mem::take(&mut self.running) {
+            if self.owned.values().any(|owned| owned.units.contains(&unit)) {
+                self.running.insert(unit);
+            } else {
+                self.to_reload.insert(unit);
+            }
+        }
     }
 }
 
@@ -182,6 +194,7 @@ impl Ledger {
         for file in wanted {
             self.take(bundle, file, &mut record)?;
         }
+        record.release_unnamed_units();
         let edited = wanted.iter().filter(|file| self.difference(file).is_some());
         for path in edited.map(|file| &file.path).chain(&dropped) {
             record.changed.insert(path.clone());

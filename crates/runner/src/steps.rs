@@ -131,11 +131,11 @@ fn activate_found(settings: &Settings, request: &Activate, found: &Found) -> Res
     done.and(guard::restart(name).map_err(Refusal::NotStarted))
 }
 
-/// The trial of a version that can cut the machine off.
+/// The trial of a version that can cut the machine off, or that follows a rehearsal, whose guard has another time.
 fn guarded_trial(name: &str, copy: &Unpacked) -> Option<Trial> {
     let head = store().installed(name, copy).head().ok()?;
     let manifest = head.manifest();
-    let is_guarded = manifest.reaches_cluster() || !manifest.system_files.is_empty();
+    let is_guarded = manifest.reaches_cluster() || !manifest.system_files.is_empty() || guard::is_armed(name);
     manifest.trial.clone().filter(|_| is_guarded)
 }
 
@@ -262,7 +262,7 @@ fn perform_one(settings: &Settings, request: &Activate, found: &Found, step: Ste
         Step::RunUnits(copy) => {
             let copy = copy.map(|copy| store().installed(name, &copy));
             // In an undo, neither half may keep the other from going back.
-            let written = system_files::run(name, copy.as_ref(), request.repairs);
+            let written = system_files::run(request, copy.as_ref());
             let started = units::run(settings, request, copy.as_ref());
             written.and(started).map_err(Refusal::NotStarted)?;
         }

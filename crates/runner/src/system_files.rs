@@ -5,7 +5,7 @@
 
 mod validation;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use palyra_host::systemd::call;
 
 use crate::ledger::{Entry, Ledger, Properties, Record, Wanted};
 use crate::services::has_selinux;
-use crate::{STORE, Settings, UNITS, secrets};
+use crate::{Activate, STORE, Settings, UNITS, secrets};
 
 fn ledger() -> Ledger {
     Ledger {
@@ -39,18 +39,68 @@ pub(super) fn are_written(bundle: &str) -> bool {
         .is_ok_and(|record| record.changed.is_empty())
 }
 
-/// The files of `copy`. One whose secret was withdrawn is left out, so its original returns: an empty value could turn
-/// a password off.
-fn wanted(copy: &Installed, manifest: &Manifest) -> Result<Vec<Wanted>, String> {
+/// The files that `copy` should have. One whose secret was withdrawn is left out, so its original returns: an empty
+/// value could turn a password off.
+fn complete_files<'a>(copy: &Installed, manifest: &'a Manifest) -> Vec<&'a SystemFile> {
     let has_secrets = |file: &&SystemFile| {
         file.secrets
             .iter()
             .all(|name| copy.config.secrets.contains_key(name))
     };
-    let complete = manifest.system_files.iter().filter(has_secrets);
-    complete
-        .map(|file| derive(copy, manifest, file).map_err(|why| format!("the file {}: {why}", file.path)))
-        .collect()
+    manifest.system_files.iter().filter(has_secrets).collect()
+}
+
+/// The system files of one version, ready to be written.
+#[derive(Default)]
+struct Derived {
+    /// Identifies the version with its settings and secrets. Empty if it has no system files.
+    identity: String,
+    files: Vec<Wanted>,
+    /// The paths whose file cannot be derived or taken, each with a sentence that says why.
+    failures: BTreeMap<String, String>,
+}
+
+impl Derived {
+    fn of(copy: &Installed) -> Result<Derived, String> {
+        let head = copy.head().map_err(|error| explain(&error))?;
+        let manifest = head.manifest();
+        let mut derived = Derived::default();
+        if manifest.system_files.is_empty() {
+            return Ok(derived);
+        }
+        derived.identity = format!("{} {}", copy.digest, copy.config.digest());
+        for file in complete_files(copy, manifest) {
+            match derive(copy, manifest, file) {
+                Ok(wanted) => derived.files.push(wanted),
+                Err(why) => {
+                    let cause = format!("the file {}: {why}", file.path);
+                    derived.failures.insert(file.path.clone(), cause);
+                }
+            }
+        }
+        Ok(derived)
+    }
+
+    /// Counts the new paths that the ledger would refuse as failures.
+    fn check_new_paths(&mut self, bundle: &str, record: &Record) {
+        for file in std::mem::take(&mut self.files) {
+            if record.paths().all(|path| *path != file.path)
+                && let Err(cause) = ledger().check(bundle, std::slice::from_ref(&file))
+            {
+                self.failures.insert(file.path, cause);
+            } else {
+                self.files.push(file);
+            }
+        }
+    }
+
+    fn has(&self, path: &str) -> bool {
+        self.failures.contains_key(path) || self.files.iter().any(|file| file.path == path)
+    }
+
+    fn first_failure(&self) -> Result<(), String> {
+        self.failures.values().next().cloned().map_or(Ok(()), Err)
+    }
 }
 
 fn derive(copy: &Installed, manifest: &Manifest, file: &SystemFile) -> Result<Wanted, String> {
@@ -159,6 +209,13 @@ fn check_unit(unit: &str, settings: &Settings, manifest: &Manifest) -> Result<()
         Err("`reload` cannot name the agent's unit".to_owned())
     } else if !is_brought && property(unit, "LoadState")? == "not-found" {
         Err(format!("the machine has no unit {unit} to reload"))
+    } else if !is_brought
+        && property(unit, "Type")? == "oneshot"
+        && property(unit, "RemainAfterExit")? != "yes"
+    {
+        Err(format!(
+            "{unit} exits after its work, so it cannot be reloaded; give it RemainAfterExit=yes, and start it"
+        ))
     } else {
         Ok(())
     }
@@ -173,39 +230,36 @@ fn should_run(unit: &str) -> bool {
     property(unit, "ActiveState").is_ok_and(|state| state != "inactive")
 }
 
-/// Makes the system files of a bundle those of `copy`, or restores all originals. Without `repairs`, a file that
-/// somebody has edited since it was written stays.
-pub(super) fn run(bundle: &str, copy: Option<&Installed>, repairs: bool) -> Result<(), String> {
-    let head = copy
-        .map(Installed::head)
-        .transpose()
-        .map_err(|error| explain(&error))?;
-    let mut all = Vec::new();
-    let mut identity = String::new();
-    if let Some((copy, head)) = copy
-        .zip(head.as_ref())
-        .filter(|(_, head)| !head.manifest().system_files.is_empty())
-    {
-        all = wanted(copy, head.manifest())?;
-        identity = format!("{} {}", copy.digest, copy.config.digest());
-    }
+/// Makes the system files of a bundle those of `copy`, or restores all originals. Unless the request is a repair, a
+/// file that somebody has edited since it was written stays.
+///
+/// A version on trial is written whole or not at all. An accepted one may be the way back to the cluster, so it gets
+/// every file that it can, and the others stay in the record as changed.
+pub(super) fn run(request: &Activate, copy: Option<&Installed>) -> Result<(), String> {
+    let bundle = request.name.as_str();
+    let mut derived = copy.map(Derived::of).transpose()?.unwrap_or_default();
     let record = ledger().record(bundle)?;
-    if (all.is_empty() && record == Record::default())
-        || (!repairs && !identity.is_empty() && record.written == identity)
-    {
+    let has_files = !derived.files.is_empty() || !derived.failures.is_empty();
+    let is_written = !derived.identity.is_empty() && record.written == derived.identity;
+    if (!has_files && record == Record::default()) || (is_written && !request.repairs) {
         return Ok(());
     }
-    let is_dropped = |path: &str| all.iter().all(|file| file.path != path);
-    let mut record = ledger().change(bundle, &all, &is_dropped, &should_run)?;
-    let reloaded = reload(&mut record);
-    if all.is_empty() {
+    derived.check_new_paths(bundle, &record);
+    if !request.is_healthy {
+        derived.first_failure()?;
+    }
+    let mut record = ledger().change(bundle, &derived.files, &|path| !derived.has(path), &should_run)?;
+    let done = derived.first_failure().and(reload(&mut record));
+    if !has_files {
         // The originals are not the bundle's, so a unit that fails with them must not keep it installed.
         record.to_reload.clear();
         return ledger().save(bundle, &record);
-    } else if reloaded.is_ok() {
-        record.written = identity;
     }
-    ledger().save(bundle, &record).and(reloaded)
+    record.changed.extend(derived.failures.into_keys());
+    if done.is_ok() {
+        record.written = derived.identity;
+    }
+    ledger().save(bundle, &record).and(done)
 }
 
 /// Restores the originals of the files of `copy` that have one of the secrets with these sources, or else of all.
@@ -230,7 +284,7 @@ pub(super) fn restore(copy: &Installed, sources: Option<&BTreeSet<String>>) -> R
     ledger().save(&copy.name, &record)
 }
 
-/// Has the units read the changed files. Those that fail stay in the record.
+/// Has the units read the changed files. Those that fail, and that the files still name, stay in the record.
 fn reload(record: &mut Record) -> Result<(), String> {
     let changed = std::mem::take(&mut record.changed);
     if has_selinux() {
@@ -255,13 +309,13 @@ fn reload(record: &mut Record) -> Result<(), String> {
             "reload-or-restart"
         };
         match call("timeout", &["5m", "systemctl", verb, "--", &unit]) {
-            Ok(_) => _ = record.to_reload.remove(&unit),
-            Err(error) => {
+            Err(error) if record.running.contains(&unit) => {
                 tracing::warn!("{}", error.message.escape_debug());
                 result = result.and(Err(format!(
                     "{unit} has failed to read its new files; on the machine: journalctl -u {unit}"
                 )));
             }
+            _ => _ = record.to_reload.remove(&unit),
         }
     }
     result
@@ -289,9 +343,10 @@ pub(super) fn settle(bundle: &str) -> Result<(), String> {
 
 /// Names a system file that is not as `copy` has it.
 pub(super) fn difference(copy: &Installed) -> Result<Option<String>, String> {
-    let head = copy.head().map_err(|error| explain(&error))?;
-    let all = wanted(copy, head.manifest())?;
-    Ok(all
+    let derived = Derived::of(copy)?;
+    derived.first_failure()?;
+    Ok(derived
+        .files
         .iter()
         .find_map(|file| Some(format!("{} {}", file.path, ledger().difference(file)?))))
 }

@@ -113,7 +113,7 @@ push_image() {
         >pack.log 2>&1
     says '' palyra bundle push big.bundle
 }
-traffic() { on till-1 'echo $(($(cat /sys/class/net/eth0/statistics/[rt]x_bytes | paste -s -d +)))'; }
+traffic() { on till-1 'cat /proc/net/dev' | awk '/:/ && $1 != "lo:" { sum += $2 + $10 } END { printf "%.0f\n", sum }'; }
 install_image() { # install_image VERSION: prints the bytes on the machine's interface
     local before
     before=$(traffic)
@@ -154,6 +154,7 @@ changes() {
     prepare_image
     push_image 1
     whole=$(install_image 1)
+    [ "$whole" -gt 50000000 ]
     echo "an image of $(wc -c <share/big/big.tar) bytes in $(find share/tree -type f | wc -l) files:" \
         "$whole bytes; rsync -z: $(rsync_bytes) bytes"
     sed -i '100i # one more line' share/tree/usr/lib/python3.*/argparse.py

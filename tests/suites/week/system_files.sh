@@ -87,6 +87,7 @@ END
     says '' palyra deployment rm base --yes
 
     wifi_password
+    partial_undo
     lost_cluster
     says '4 of 4 succeeded' guide system-files 'palyra bundle uninstall'
     for name in till-{1,2,3,4}; do
@@ -111,6 +112,25 @@ wifi_password() {
     says '' palyra secret rm wifi --yes
     await 90 "the withdrawal" on till-3 '[ ! -e /etc/NetworkManager ] && [ -e /etc/chrony/conf.d/site.conf ]'
     says '' palyra deployment rm wifi --yes
+}
+
+# An undo writes the files that it can, although the owner of another one is gone.
+partial_undo() {
+    on till-1 'useradd gone
+        printf "[Service]\nType=oneshot\nExecStart=/bin/true\n" >/run/systemd/system/once.service'
+    echo '# first' | push_base 4.0 /etc/chrony/conf.d/more.conf 'validate = ["sh", "-c", "sleep 900 &", "{file}"]' \
+        '[[file]]' 'path = "/etc/chrony/owned"' 'source = "extra"' 'owner = "gone"'
+    says '1 of 1 succeeded' palyra bundle install base@4.0 --node till-1 --yes
+    lacks 'sleep 900' on till-1 'ps -o args= -C sleep || true'
+    on till-1 'userdel gone'
+    echo '# second' | push_base 4.1 /etc/chrony/conf.d/more.conf 'reload = "once"'
+    fails 12 'RemainAfterExit' palyra bundle install base@4.1 --node till-1 --yes
+    echo 'nonsense' | push_base 4.2 /etc/chrony/conf.d/more.conf 'reload = "chrony"'
+    fails 12 'chrony.service' palyra bundle install base@4.2 --node till-1 --yes
+    await 60 "the undo" on till-1 'grep first /etc/chrony/conf.d/more.conf && systemctl is-active chrony'
+    on till-1 'rm /run/systemd/system/once.service'
+    says '1 of 1 succeeded' palyra bundle install base@1.0 --node till-1 --yes
+    lacks palyra-undo on till-1 'ls -R /etc/systemd/system'
 }
 
 # The machine loses its network during a trial, for a cause that is not the bundle's.

@@ -94,8 +94,8 @@ fn choose(mut saved: Vec<Variant>, platform: Option<&str>, service: &Service) ->
         Some(wanted) => format!("it is for {offered}, and the bundle's platform is {wanted}"),
         None => format!("it is for {offered}"),
     };
-    let next = "list each platform with its architecture in [platforms], as in linux-aarch64 = \".\", and save an image \
-                for it: podman pull --platform linux/arm64 IMAGE";
+    let next = "list each platform with its architecture in [platforms], as in linux-aarch64 = \".\", and save an \
+                image for it: podman pull --platform linux/arm64 IMAGE";
     Err(refusal(service, &why, next))
 }
 
@@ -104,6 +104,19 @@ fn check_defaults(service: &Service, image: &Variant, remarks: &mut Remarks) -> 
     if service.command(&defaults).is_empty() {
         let next = "give the service `args` with the program and its arguments";
         return Err(refusal(service, "it names no command", next));
+    }
+    let user = service.user.as_ref().or(defaults.user.as_ref());
+    let is_too_high = |id: &str| id.parse::<u64>().is_ok_and(|id| id > u64::from(u16::MAX));
+    if let Some(user) = user.filter(|user| user.split(':').any(is_too_high)) {
+        let why = format!("it would run as {user}, and a container has only the ids up to 65535");
+        return Err(refusal(service, &why, "give the service a `user` with lower ids"));
+    }
+    if defaults.supported_stop_signal().is_none() {
+        remarks.warnings.insert(format!(
+            "the image of the service {} asks to be stopped with {:?}, and gets SIGTERM instead",
+            service.name,
+            defaults.stop_signal.as_deref().unwrap_or_default()
+        ));
     }
     for volume in defaults.volumes.iter().flat_map(BTreeMap::keys) {
         let mut mounted = service.state.iter().chain(service.mounts.keys());

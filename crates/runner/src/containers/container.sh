@@ -54,7 +54,8 @@ fingerprint() { (cd "$store/root" && find . -exec stat -c '%n %s %Z %f %u' {} + 
 is_intact() { [ -d "$store/root" ] && [ "$(cat "$store/complete" 2>/dev/null)" = "$(fingerprint)" ]; }
 
 # Podman applies the layers, and shifts their owners to the container's ids. It makes the directories above its store
-# searchable, so it sees that only through a bind mount.
+# searchable, so it sees that only through a bind mount. A device file could reach the machine through the state
+# directory, so none is kept.
 unpack() ( # unpack DRIVER
     scratch=$work/scratch-$1
     rm -rf "$store/root" "$store/scratch" && mkdir "$store/scratch" "$scratch" &&
@@ -67,6 +68,7 @@ unpack() ( # unpack DRIVER
         container=$(podman create --uidmap "$map" --gidmap "$map" --user 0 --network none --image-volume ignore \
             --no-healthcheck --entrypoint none "$image") &&
         files=$(podman mount "$container") &&
+        find "$files" \( -type b -o -type c \) -delete &&
         cp -a "$files" "$store/root"
 )
 
@@ -91,7 +93,6 @@ load() {
     exec 9<&-
 }
 
-# The image may have device files, which `nodev` disables.
 mount_changes() { # mount_changes DIRECTORY
     mkdir -p "$1/upper" "$1/work" && chown "$first_id:$first_id" "$1/upper" &&
         mount -t overlay -o "nodev,lowerdir=$store/root,upperdir=$1/upper,workdir=$1/work" overlay $work/root
@@ -105,6 +106,10 @@ mount_root() {
     if [ "$free_blocks" -lt 16384 ] || ! mount_changes "$store/changes" 2>/dev/null; then
         mount -t tmpfs -o size=25% tmpfs $work/changes
         mount_changes $work/changes
+    fi
+    # In an image without /etc, Podman would create one in which the container's root cannot put /etc/hostname.
+    if mkdir $work/root/etc 2>/dev/null; then
+        chown "$first_id:$first_id" $work/root/etc
     fi
 }
 
@@ -129,7 +134,8 @@ mount_state() {
     [ -d /var/lib/private ] || mkdir -m 700 /var/lib/private
     mkdir -p "${data%/*}" /var/lib/palyra-apps $work/state
     [ -e "/var/lib/palyra-apps/$label" ] || ln -sfn "../private/palyra-apps/$label" "/var/lib/palyra-apps/$label"
-    [ ! -d "$data" ] || is_own "$data" || rmdir "$data" 2>/dev/null || true
+    # An empty directory may have the owner of an earlier version, and lacks this image's first contents.
+    rmdir "$data" 2>/dev/null || true
     [ -d "$data" ] || create_state "$data"
     is_own "$data" || chown -hR "$first_id:$first_id" "$data"
     mount --bind "$data" $work/state

@@ -1,7 +1,7 @@
 //! [`Place`]: reads and replaces one path of the machine, whose directories may belong to any user.
 //!
-//! Invariants: no symbolic link is followed, even one that appears meanwhile; after a crash, the path has its old or its
-//! new [`Entry`].
+//! Invariants: no symbolic link is followed, even one that appears meanwhile; after a crash, the path has its old or
+//! its new [`Entry`].
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Permissions};

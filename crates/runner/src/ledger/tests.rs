@@ -1,3 +1,5 @@
+//! Tests of the ledger, on a directory that stands for the machine.
+
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
 use super::*;
@@ -82,6 +84,23 @@ fn original_returns_after_several_versions_and_a_local_edit() {
     machine.set("base", &[]).unwrap();
     assert_eq!(machine.text("/etc/a"), "original");
     assert_eq!(machine.at("/etc/a").metadata().unwrap().mode() & 0o777, 0o604);
+}
+
+#[test]
+fn undo_reloads_a_unit_that_only_the_failed_version_names() {
+    let machine = Machine::new();
+    let mut record = machine.set("base", &[("/etc/a", "2")]).unwrap();
+    record.to_reload.clear();
+    machine.ledger.save("base", &record).unwrap();
+
+    let mut earlier = machine.wanted("/etc/a", "1");
+    earlier.units.clear();
+    let record = machine
+        .ledger
+        .change("base", &[earlier], &|_| false, &|_| true)
+        .unwrap();
+    assert_eq!(Vec::from_iter(record.to_reload), ["runs.service"]);
+    assert!(record.running.is_empty());
 }
 
 #[test]

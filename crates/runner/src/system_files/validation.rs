@@ -2,12 +2,15 @@
 //!
 //! Invariant: a signer who may only write certain paths cannot run a program of their choice as root.
 
-use std::fs::{self, Permissions};
-use std::io;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read};
 use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use palyra_bundle::system_file::CANDIDATE;
 use palyra_bundle::{Installed, SystemFile};
 use palyra_capability::look_up;
@@ -28,6 +31,8 @@ const CHECKS_FOR_ROOT: [(&str, [&str; 4]); 2] = [
 ];
 /// The exit status of `timeout` after the time is over.
 const TIMED_OUT: i32 = 124;
+/// The bytes of output that are read. A message shows far fewer, but a secret must be whole to be masked.
+const OUTPUT_MAX: u64 = 1 << 20;
 
 /// `has_root` says whether the bundle's signers may run any program as root.
 pub(super) fn run(
@@ -62,16 +67,16 @@ pub(super) fn run(
         let arguments = file.validate[1..]
             .iter()
             .map(|word| word.replace(CANDIDATE, &candidate.to_string_lossy()));
-        execute(&program, arguments, &copy.dir, user)
+        execute(&program, arguments, &copy.dir, &dir, user)
     });
     let _ = fs::remove_dir_all(&dir);
-    let ended = ended.map_err(|error| format!("{name} cannot be started: {error}"))?;
-    if ended.status.success() {
+    let (status, output) = ended.map_err(|error| format!("{name} cannot be started: {error}"))?;
+    if status.success() {
         return Ok(());
-    } else if ended.status.code() == Some(TIMED_OUT) {
+    } else if status.code() == Some(TIMED_OUT) {
         return Err(format!("{name} has not validated it within a minute"));
     }
-    let text = String::from_utf8_lossy(&[ended.stderr, ended.stdout].concat()).into_owned();
+    let text = String::from_utf8_lossy(&output);
     let text = secrets::mask(&copy.name)?
         .apply(&text)
         .replace(&format!("{}/", dir.display()), "");
@@ -94,12 +99,18 @@ fn write_candidate(dir: &Path, file: &SystemFile, contents: &[u8], user: u32) ->
     Ok(candidate)
 }
 
+/// Returns the program's status and the start of its output. That goes to a file in `scratch`, because a pipe would
+/// stay open for as long as any process that the program has left behind.
 fn execute(
     program: &Path,
     arguments: impl Iterator<Item = String>,
     dir: &Path,
+    scratch: &Path,
     user: u32,
-) -> io::Result<Output> {
+) -> io::Result<(ExitStatus, Vec<u8>)> {
+    let log = scratch.join(".palyra-output");
+    files::replace(&log, &[], Mode::Secret, Folder::Any)?;
+    let output = files::open_append(&log, Folder::Any)?;
     let mut command = Command::new("timeout");
     command.args(["-k", "5", "60"]);
     if user != 0 {
@@ -110,9 +121,15 @@ fn execute(
             .args(["--clear-groups", "--no-new-privs", "--"]);
     }
     command.arg(program).args(arguments).current_dir(dir);
+    command.env_clear().env("PATH", PATH).process_group(0);
     command
-        .env_clear()
-        .env("PATH", PATH)
         .stdin(Stdio::null())
-        .output()
+        .stdout(output.try_clone()?)
+        .stderr(output);
+    let mut child = command.spawn()?;
+    let status = child.wait()?;
+    let _ = killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL);
+    let mut text = Vec::new();
+    File::open(&log)?.take(OUTPUT_MAX).read_to_end(&mut text)?;
+    Ok((status, text))
 }
