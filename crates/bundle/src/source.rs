@@ -122,13 +122,7 @@ impl Source {
             return Err(refuse_links(&manifest, &Vec::from_iter(refused).join("; ")));
         }
         if !remarks.keys.is_empty() {
-            let each = if remarks.keys.len() > 1 { "each of " } else { "" };
-            let why = format!(
-                "{each}{} is a private key or contains one, and every node can read a bundle; \
-                 move it out of the directory, or list it in `exclude` in {CONFIG}",
-                quoted(&remarks.keys)
-            );
-            return Err(Error::new(code::SOURCE, why));
+            return Err(refuse_keys(&remarks));
         }
         manifest.format = manifest.lowest_format();
         manifest.check().map_err(invalid)?;
@@ -233,6 +227,16 @@ impl Source {
 
 fn quoted(paths: &BTreeSet<PathBuf>) -> String {
     Vec::from_iter(paths.iter().map(|path| format!("{path:?}"))).join(", ")
+}
+
+fn refuse_keys(remarks: &Remarks) -> Error {
+    let each = if remarks.keys.len() > 1 { "each of " } else { "" };
+    let why = format!(
+        "{each}{} is a private key or contains one, and every node can read a bundle; \
+         move it out of the directory, or list it in `exclude` in {CONFIG}",
+        quoted(&remarks.keys)
+    );
+    Error::new(code::SOURCE, why)
 }
 
 fn refuse_links(manifest: &Manifest, links: &str) -> Error {

@@ -175,7 +175,8 @@ proptest! {
     fn any_bytes_are_an_index_or_are_refused(entries in vec(any::<u8>(), 0..64), size in any::<u64>()) {
         let contents = [&entries[..], b"pieces-1"].concat();
         let mut member = Vec::new();
-        flate2::read::GzEncoder::new(contents.as_slice(), flate2::Compression::none()).read_to_end(&mut member).unwrap();
+        let mut encoder = flate2::read::GzEncoder::new(contents.as_slice(), flate2::Compression::none());
+        encoder.read_to_end(&mut member).unwrap();
         if let Some(index) = Index::decode(&member) {
             prop_assert!(index.lacking(&[]) <= (entries.len() as u64 / 7) << 18);
         }

@@ -193,7 +193,8 @@ proptest! {
 
     #[test]
     fn value_stays_in_its_field_for_wpa_supplicant(value in HOSTILE) {
-        let can_be_quoted = !value.contains(char::is_control) && !(value.contains('"') && value.contains('#'));
+        let starts_a_comment = value.contains('"') && value.contains('#');
+        let can_be_quoted = !starts_a_comment && !value.contains(char::is_control);
         let filled = fill(Syntax::WpaSupplicant, "network={\n\tpsk=\"{{ secrets.wifi }}\"\n}\n", &value);
         prop_assert_eq!(filled.ok(), can_be_quoted.then(|| format!("network={{\n\tpsk=\"{value}\"\n}}\n")));
     }

@@ -246,8 +246,8 @@ impl Transfers {
         Box::pin(download::run(self, file, holder, None, path, mode, progress)).await
     }
 
-    /// Like [`Transfers::download`], but fetches only these ranges, in one request, and writes them one after the other.
-    /// They must be in ascending order. No digest covers a part of a blob, so the caller must check the bytes.
+    /// Like [`Transfers::download`], but fetches only these ranges, in one request, and writes them one after the
+    /// other. They must be in ascending order. No digest covers a part of a blob, so the caller must check the bytes.
     ///
     /// # Errors
     /// See [`Transfers::download`]. A replica of release 0.4 refuses the request.

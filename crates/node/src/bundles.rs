@@ -1,7 +1,7 @@
 //! The bundles on this machine: docs/reference/bundles.md. [`palyra_bundle::life`] decides what happens to each, and
 //! `driver` performs that with `stage`, `observe`, `drift` and `reports`. `jobs` brings the cluster's orders, and
-//! `fetch` downloads a version, or its `changes`. [`Keys`] is the owner's list of trusted keys, and `offer` decides which capabilities
-//! the installed versions add.
+//! `fetch` downloads a version, or its `changes`. [`Keys`] is the owner's list of trusted keys, and `offer` decides
+//! which capabilities the installed versions add.
 //!
 //! Invariants: nothing is unpacked or offered unless the owner's list, as it is at that moment, accepts its signatures;
 //! a problem with a bundle never fails a start or a reload; the files of a running job are not deleted.

@@ -1,5 +1,5 @@
-//! Cuts the power while Podman unpacks an image onto ext4, whose disk is a file on the faulty file system. The next start
-//! must find every file of the image, or unpack it again.
+//! Cuts the power while Podman unpacks an image onto ext4, whose disk is a file on the faulty file system. The next
+//! start must find every file of the image, or unpack it again.
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -104,7 +104,9 @@ fn interrupt_everywhere(old: usize, new: usize) {
             let _ = change(&ledger, new);
             was_halted = disk.hits(halt) > point;
             disk.clear(halt);
-            ending.inspect(|loss| drop(disk.power_loss(loss)));
+            if let Some(loss) = &ending {
+                disk.power_loss(loss);
+            }
 
             let present = found(&root, "/etc");
             let mut versions = Vec::new();

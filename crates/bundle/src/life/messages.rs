@@ -107,14 +107,14 @@ pub enum Action {
     /// Have the root runner run the services of a version. The error has the code [`crate::code::NOT_STARTED`] if the
     /// runner has ended its trial, and only the services are not as they should be.
     Activate(Activation),
-    /// Have the root runner restore the originals of the current version's system files until the next request: of those
-    /// with the secrets of these sources, or of all. The error has the code [`crate::code::NOT_STARTED`] if the runner
-    /// could not write the files again.
+    /// Have the root runner restore the originals of the current version's system files until the next request: of
+    /// those with the secrets of these sources, or of all. The error has the code [`crate::code::NOT_STARTED`] if the
+    /// runner could not write the files again.
     Rehearse(Option<BTreeSet<String>>),
     /// Make a new connection to the cluster.
     Dial,
-    /// Ask the root runner whether the units that it has reloaded run. The error has the code [`crate::code::UNDONE`] if
-    /// the runner has ended the trial or the rehearsal by itself.
+    /// Ask the root runner whether the units that it has reloaded run. The error has the code [`crate::code::UNDONE`]
+    /// if the runner has ended the trial or the rehearsal by itself.
     Confirm,
     /// Have the root runner delete the secrets with these sources, and restart the services without them.
     Forget(BTreeSet<String>),

@@ -1,7 +1,7 @@
 //! Checks that a change has not cut the machine off, by making a new connection to the cluster.
 //!
-//! A session that is already open proves nothing, because a firewall may drop only new connections. If none can be made,
-//! the machine goes back and dials again. Only a connection that works then shows that the change was the cause.
+//! A session that is already open proves nothing, because a firewall may drop only new connections. If none can be
+//! made, the machine goes back and dials again. Only a connection that works then shows that the change was the cause.
 //!
 //! A change that takes system files away has no trial of its own: a removal, a version without such files, or the
 //! withdrawal of a secret. It gets a rehearsal, in which the root runner restores the originals until the next request.

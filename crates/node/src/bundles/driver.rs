@@ -1,7 +1,7 @@
 //! Drives the [`Life`] of each bundle in its own task: it passes events to [`life::step`], and performs the effects.
 //!
-//! Invariants: every decision is the life's; only a trial that must reach the cluster needs it; once the agent is stopping, no further
-//! effect is performed, and the next agent continues from the stored state.
+//! Invariants: every decision is the life's; only a trial that must reach the cluster needs it; once the agent is
+//! stopping, no further effect is performed, and the next agent continues from the stored state.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use palyra_bundle::life::{self, Action, Answer, Conclusion, Effect, Event, Life, Millis};
-use palyra_bundle::{Delivery, Error, Result, code};
+use palyra_bundle::{Delivery, Error, Result, Unpacked, code};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
@@ -254,19 +254,23 @@ impl Driver {
             Action::Collect => {
                 drop(tokio::task::spawn_blocking(move || context.bundles.collect(&name)).await)
             }
-            Action::Inspect(copy) => {
-                let mut inspector = std::mem::take(&mut self.inspector);
-                let inspected = blocking(move || {
-                    context.bundles.fill_reserve();
-                    let copy = context.bundles.store.installed(&name, &copy);
-                    Ok((inspector.inspect(&context.data, &copy), inspector))
-                });
-                let (answer, inspector) = inspected.await?;
-                self.inspector = inspector;
-                return Ok(answer);
-            }
+            Action::Inspect(copy) => return self.inspect(copy).await,
         }
         Ok(Answer::Done)
+    }
+
+    async fn inspect(&mut self, copy: Unpacked) -> Result<Answer> {
+        let context = Arc::clone(&self.context);
+        let name = self.name.clone();
+        let mut inspector = std::mem::take(&mut self.inspector);
+        let inspected = blocking(move || {
+            context.bundles.fill_reserve();
+            let copy = context.bundles.store.installed(&name, &copy);
+            Ok((inspector.inspect(&context.data, &copy), inspector))
+        });
+        let (answer, inspector) = inspected.await?;
+        self.inspector = inspector;
+        Ok(answer)
     }
 }
 

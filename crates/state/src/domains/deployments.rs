@@ -150,8 +150,8 @@ pub struct Revision {
     /// The reason for the change; may be empty.
     #[prost(string, tag = "8")]
     pub reason: String,
-    /// The operators who have changed its secrets since the last completed revision. They cannot approve it. Empty below
-    /// feature level 7.
+    /// The operators who have changed its secrets since the last completed revision. They cannot approve it. Empty
+    /// below feature level 7.
     #[prost(string, repeated, tag = "9")]
     pub rotated_by: Vec<String>,
 }

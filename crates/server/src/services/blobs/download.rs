@@ -17,7 +17,8 @@ use super::{Store, blocking};
 /// How many times a download looks for another source of one chunk.
 const SOURCES: usize = 3;
 
-/// The largest gap between two ranges that is read from a peer and discarded. A new request costs less than a larger one.
+/// The largest gap between two ranges that is read from a peer and discarded. A new request costs less than a larger
+/// one.
 const GAP_MAX: u64 = 16 * CHUNK;
 
 enum Source {

@@ -100,7 +100,7 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
 
 /// Estimates what the nodes would download for the plan's latest revision.
 pub(crate) fn downloads(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
-    let nodes = plan.nodes(scene.view).into_iter().map(|(id, _)| id);
+    let nodes = plan.nodes(scene.view).map(|(id, _)| id);
     Downloads(scene.blobs.clone()).notes(scene.view, &plan.latest.wanted.content, nodes)
 }
 
