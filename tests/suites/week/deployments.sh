@@ -40,7 +40,10 @@ deployments() {
     says '3 of 4 current' palyra deployment set shop --bundle shop@1.0.1
     lab start till-4
     lab start till-5
-    says '' lab enrol till-5 --manage till "$(trusted old-key)" --trust-bundles shop --trust-services
+    says '' lab enrol till-5 --manage till "$(trusted old-key)" --trust-bundles shop --trust-services \
+        --trust-paths /etc/chrony,/root/.ssh --trust-containers --trust-devices '/dev/ttyUSB*'
+    says 'paths = ."/etc/chrony", "/root/.ssh". services = true containers = true devices = ."/dev/ttyUSB\*"' \
+        on till-5 'paste -s -d " " /etc/palyra/trusted-keys.toml'
     says '' palyra node label till-5 role=till site=brno
     serves till-4 'shop 1.0.1, visit [0-9]*. Hei'
     admits till-5 'open sesame'

@@ -87,8 +87,8 @@ END
     says '' palyra deployment rm base --yes
 
     wifi_password
-    partial_undo
     lost_cluster
+    partial_undo
     says '4 of 4 succeeded' guide system-files 'palyra bundle uninstall'
     for name in till-{1,2,3,4}; do
         on "$name" '[ ! -e /root/.ssh/authorized_keys2 ] && [ ! -e /etc/chrony/conf.d/site.conf ]
@@ -114,6 +114,23 @@ wifi_password() {
     says '' palyra deployment rm wifi --yes
 }
 
+# The machine loses its network during a trial, for a cause that is not the bundle's.
+lost_cluster() {
+    echo '# a comment' | push_base 3.0 /etc/chrony/conf.d/more.conf
+    sed -i 's/^healthy_for = .*/healthy_for = "5s"/' next/bundle.toml
+    says '' palyra bundle pack next --key base-key --version 3.1 --out base-3.1.bundle
+    says '' palyra bundle push base-3.1.bundle
+    says '' palyra bundle install base@3.1 --node till-1 --name outage --yes --no-wait
+    await 60 "the trial" on till-1 'test -e /etc/chrony/conf.d/more.conf'
+    on till-1 'ip route save >/run/routes; ip route flush all'
+    await 90 "the undo" on till-1 '! test -e /etc/chrony/conf.d/more.conf'
+    await 90 "the last attempt" says 'base.*is working' \
+        on till-1 'journalctl -u palyra-node | sed -n "/could not be checked/,\$p"'
+    on till-1 'ip route restore </run/routes'
+    fails 12 '' palyra rollout get outage --wait
+    says 'could not be checked' palyra rollout results outage
+}
+
 # An undo writes the files that it can, although the owner of another one is gone.
 partial_undo() {
     on till-1 'useradd gone
@@ -131,21 +148,4 @@ partial_undo() {
     on till-1 'rm /run/systemd/system/once.service'
     says '1 of 1 succeeded' palyra bundle install base@1.0 --node till-1 --yes
     lacks palyra-undo on till-1 'ls -R /etc/systemd/system'
-}
-
-# The machine loses its network during a trial, for a cause that is not the bundle's.
-lost_cluster() {
-    echo '# a comment' | push_base 3.0 /etc/chrony/conf.d/more.conf
-    sed -i 's/^healthy_for = .*/healthy_for = "5s"/' next/bundle.toml
-    says '' palyra bundle pack next --key base-key --version 3.1 --out base-3.1.bundle
-    says '' palyra bundle push base-3.1.bundle
-    says '' palyra bundle install base@3.1 --node till-1 --name outage --yes --no-wait
-    await 60 "the trial" on till-1 'test -e /etc/chrony/conf.d/more.conf'
-    on till-1 'ip route save >/run/routes; ip route flush all'
-    await 90 "the undo" on till-1 '! test -e /etc/chrony/conf.d/more.conf'
-    await 90 "the last attempt" says 'base.*is working' \
-        on till-1 'journalctl -u palyra-node | sed -n "/could not be checked/,\$p"'
-    on till-1 'ip route restore </run/routes'
-    fails 12 '' palyra rollout get outage --wait
-    says 'could not be checked' palyra rollout results outage
 }
