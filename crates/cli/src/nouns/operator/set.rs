@@ -14,9 +14,10 @@ use crate::shared::{rights, stopped, teams};
 
 /// The options of `palyra operator set`. What they leave out stays as it is.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("change").required(true).multiple(true).args(
-    ["teams", "work_only", "all_teams", "no_work_only", "allow", "all_rights", "expires", "issuer"]
-))]
+#[command(group = ArgGroup::new("change").required(true).multiple(true).args([
+    "teams", "work_only", "all_teams", "no_work_only", "allow", "all_rights", "expires",
+    "issuer", "claims", "issuer_ca", "token_ttl",
+]))]
 pub(crate) struct Set {
     /// The operator's name
     name: String,
