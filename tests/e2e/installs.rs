@@ -286,7 +286,7 @@ async fn machine_downloads_only_changes_and_falls_back_to_the_whole_archive() {
         .palyra(&["bundle", "install", "hello@3", "--all", "--dry-run"])
         .ok();
     assert!(
-        preview.out.contains("MB of 4.2 MB, on 1 node with 1"),
+        preview.out.contains("MB of 4.3 MB, on 1 node with 1"),
         "{}",
         preview.out
     );

@@ -81,7 +81,7 @@ pub(crate) fn current_agent_downloads_whole_archives_from_released_replicas(
 
 fn install_versions(stored: &StoredCluster, replicas: Build, machine: &Hands) {
     let operator = stored.hands(replicas);
-    let dir = stored.dir.join("large");
+    let dir = stored.dir.join("large-source");
     let key = text(&stored.dir.join("large-key"));
     let made = std::process::Command::new("ssh-keygen")
         .args(["-q", "-t", "ed25519", "-N", "", "-f", &key])
