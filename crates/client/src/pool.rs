@@ -33,6 +33,8 @@ const BACKOFF_MAX_MS: u64 = 1_000;
 const FIRST_CONNECT: Duration = Duration::from_millis(800);
 /// The upper bound of the first backoff.
 const BACKOFF_MIN_MS: u64 = 50;
+/// No round of retries starts later than this before the deadline, or than a tenth of a short timeout.
+const LAST_RETRY_MARGIN: Duration = Duration::from_millis(500);
 
 /// A non-empty list of replica addresses (`host:port`), normalised and deduplicated, in the order given.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -348,7 +350,10 @@ impl Pool {
             }
             // Full jitter keeps clients that lost the same replica from retrying at the same time.
             let wait = Duration::from_millis(1 + below(backoff_ms));
-            if Instant::now() + wait >= deadline() {
+            // The deadline would cut off a retry that starts just before it, and turn a refusal into an unknown
+            // outcome.
+            let time_to_answer = (deadline() - since) / 10;
+            if Instant::now() + wait + time_to_answer.min(LAST_RETRY_MARGIN) >= deadline() {
                 return Err(outcome.give_up(repeat));
             }
             tokio::time::sleep(wait).await;

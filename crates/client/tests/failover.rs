@@ -95,7 +95,7 @@ async fn unanswered_mutation_reports_unknown_outcome_and_request_id() {
 async fn call_fails_as_unavailable_if_there_is_no_leader_before_the_deadline() {
     let cluster = Cluster::new();
     let replica = cluster.start(1, Behaviour::NoLeader).await;
-    let client = client(&cluster, &[&replica]).with_timeout(Duration::from_millis(300));
+    let client = client(&cluster, &[&replica]).with_timeout(Duration::from_secs(5));
     let error = client.remove_operator(request()).await.unwrap_err();
     assert_eq!((error.class, error.exit_code()), (Class::Unavailable, 9));
     let asked = replica.asked();
