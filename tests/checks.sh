@@ -136,7 +136,8 @@ lint_scripts() {
     mapfile -t suites < <(printf '%s\n' tests/suites/*/*.sh |
         grep -vE '/(api|console|deploy|egress|kernel|models|observe|readme)/test.sh')
     shellcheck --external-sources "${suites[@]}" tests/{run,steps.sh,checks.sh,released/programs} .ci/{run,rustc} \
-        cluster/{lab,lab-packages,measure-ssh,progress,workers.sh,example/api-call,example/bundle/greet} wasm/build \
+        cluster/lab{,-packages,-setup,-systems} \
+        cluster/{measure-ssh,progress,workers.sh,example/api-call,example/bundle/greet} wasm/build \
         cluster/example/pipelines/web/build cluster/example/orders/make-images \
         crates/capability/src/standard.sh crates/runner/src/containers/container.sh \
         crates/server/src/handlers/api/install.sh packaging/{removal.sh,deb/*} \
