@@ -1,5 +1,6 @@
 //! The standard capabilities: services, logs, packages and reboots. `standard.toml` defines them as ordinary entries,
-//! and `standard.sh` calls the system's own programs. Both are part of the agent, so an upgrade updates them.
+//! and the script in `standard/` calls the system's own programs. Both are part of the agent, so an upgrade updates
+//! them.
 
 use toml::{Table, Value};
 
@@ -7,7 +8,18 @@ use super::{Action, Capability, Entry, MAX_CAPABILITIES, Program};
 
 pub use palyra_types::names::{LOGS_READ, RESTRICTED_LOG};
 
-const SCRIPT: &str = include_str!("standard.sh");
+/// The script is one argument of `sh`, which Linux limits to 128 KiB.
+const SCRIPT: &str = concat!(
+    include_str!("standard/common.sh"),
+    include_str!("standard/services.sh"),
+    include_str!("standard/packages.sh"),
+    include_str!("standard/apt.sh"),
+    include_str!("standard/dnf.sh"),
+    include_str!("standard/reboot.sh"),
+    include_str!("standard/checks.sh"),
+    include_str!("standard/disk.sh"),
+    "\"$@\"\n",
+);
 
 fn definitions() -> Table {
     include_str!("standard.toml")
