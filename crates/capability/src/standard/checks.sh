@@ -7,7 +7,7 @@
 # A known fault decides the state, and the cause also names what was not seen. An observer that exits early makes the
 # check `unknown`, with its last message.
 run_check() { # run_check OBSERVER ARGUMENT...
-    { "$@"; echo complete; } 2>&1 | tr '|' '?' | awk '
+    { exec 2>&1; "$@"; echo complete; } | tr '|' '?' | awk '
         function add(list, text) { return list == "" ? text : list "; " text }
         function shorten(text, most) {
             if (length(text) <= most) return text

@@ -172,12 +172,14 @@ probe_all() { # probe_all FILE-SYSTEMS
     stat -f -c %b /proc >/dev/null 2>&1 || has_statfs=false
     remaining=$(count "$1")
     {
+        # A hung probe must not keep the check's output open. After `{ ... } 2>/dev/null`, it would have a copy.
+        exec 2>/dev/null
         lines "$1" | while read -r _ name path; do
             unescape "$path"
             probe "$name" "$unescaped" &
         done
         { sleep $probe_seconds; echo timeout; } &
-    } 2>/dev/null | while [ "$remaining" != 0 ] && read -r line && [ "$line" != timeout ]; do
+    } | while [ "$remaining" != 0 ] && read -r line && [ "$line" != timeout ]; do
         printf 'result %s\n' "$line"
         remaining=$((remaining - 1))
     done
