@@ -92,7 +92,9 @@ observe_dpkg() { # observe_dpkg PATTERN...
     if dpkg_is_at_work; then return; fi
     all=$(installed)
     broken=$(lines "$all" | only_broken)
-    faults=$(lines "$broken" | without "$@" | sed 's/ / is /' | joined ', ')
+    # A longer list would push the security updates out of the cause.
+    faults=$(lines "$broken" | without "$@" | awk 'NR <= 2 { print $1, "is", $2 }
+        END { if (NR > 2) print "and", NR - 2, "more" }' | joined ', ')
     if dpkg_was_interrupted; then
         faults="it was interrupted${faults:+, $faults}"
     elif [ -z "$broken" ] && apt-get --simulate check 2>&1 | grep -q '^E: Unmet dependencies'; then

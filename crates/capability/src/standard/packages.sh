@@ -120,6 +120,8 @@ packages_updates() {
 
 # A package's scripts fail during a shutdown, so a reboot waits for an update.
 take_turn() {
+    # A system with only BusyBox may lack flock, and has no updates to wait for.
+    has flock || return 0
     (umask 077 && : >>/run/palyra-update.lock)
     exec 9</run/palyra-update.lock
     flock 9
