@@ -117,7 +117,7 @@ file_systems() {
                 m = writable[key]
                 if (m == "") continue
                 path = ((key, point[m]) in is_reachable ? "" : "/proc/1/root") point[m]
-                print (type[m] ~ /^fuse(\.|$)/ ? "fuse" : "disk"), point[m], path
+                print (type[m] ~ /^fuse\./ ? "fuse" : "disk"), point[m], path
             }
         }'
 }
