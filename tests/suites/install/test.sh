@@ -139,7 +139,7 @@ other_tools() {
     fi
     command -v wget >/dev/null || { echo "skipped: install with wget: it is not installed"; return; }
     mkdir few
-    for tool in sh wget openssl cat chmod cut find grep head id mkdir mktemp mv rm sed sync uname wc; do ln -s "$(command -v $tool)" few/; done
+    for tool in sh wget openssl cat chmod cut dd find grep head id mkdir mktemp mv rm sed sync uname wc; do ln -s "$(command -v $tool)" few/; done
     paste office "$(from "fleet.test:$base") --name office" PATH="$run/few" HTTPS_PROXY=http://$host:3128
     agent office restart
     says "$host:3128" cat office/.local/share/palyra/node/run/proxy.json

@@ -4,9 +4,12 @@
 //! afterwards, the files and the owner of its directory are restored; running the command again changes nothing.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
+use nix::unistd::User;
 use palyra_capability::sys::protected::{account, check_owner};
 use palyra_capability::{self as capability, Action, Capability, health, standard};
 use palyra_host::error::{Error, Kind, Result};
@@ -120,10 +123,7 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
         }
         if is_converted {
             unit.systemctl("stop")?;
-            call(
-                "chown",
-                &["-R", "--no-dereference", owner, &data.dir().to_string_lossy()],
-            )?;
+            call("chown", &["-R", "-h", owner, &data.dir().to_string_lossy()])?;
         }
         unit.start(&data, &config, is_converted || !files.is_empty())
             .await
@@ -133,7 +133,7 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     let before = Vec::from_iter(files.iter().map(|(path, _)| (path.clone(), old(path))));
     let after = Vec::from_iter(files.into_iter().map(|(path, text)| (path, Some(text))));
     let was_enabled = is_socket_enabled(&unit);
-    let agent = match switch(&after, &format!("{user}:"), true).await {
+    let agent = match switch(&after, &format!("{user}:{user}"), true).await {
         Ok(agent) => agent,
         Err(error) => {
             if !was_enabled {
@@ -258,8 +258,11 @@ fn prepare_user(user: &str, config: &StartConfig, settings: &Settings, shared: O
             ],
         )?;
     }
+    let agent = account(user).map_err(|why| refusal(why, "create the user with useradd"))?;
     if let Some(dir) = shared.filter(|it| !it.exists()) {
-        call("install", &["-d", "-o", user, "-g", user, &dir.to_string_lossy()])?;
+        files::make_dir(dir, 0o755, Folder::Any)
+            .and_then(|()| lchown(dir, Some(agent.uid.as_raw()), Some(agent.gid.as_raw())))
+            .map_err(|error| Error::io("create", dir, &error))?;
     }
     let files = [settings.files(), vec![settings.trusted_keys.clone()]].concat();
     let read = files
@@ -268,26 +271,43 @@ fn prepare_user(user: &str, config: &StartConfig, settings: &Settings, shared: O
         .map(|it| ("-r", it.as_path()))
         .chain(shared.map(|it| ("-w", it)));
     for (test, path) in read.chain([("-x", config.program.as_path()), ("-x", files::folder_of(data))]) {
-        let (path, next) = (
-            path.to_string_lossy(),
-            "move it, or correct the permissions on the way to it",
-        );
-        let tried = call(
-            "setpriv",
-            &[
-                "--reuid",
-                user,
-                "--regid",
-                user,
-                "--init-groups",
-                "test",
-                test,
-                &path,
-            ],
-        );
-        tried.map_err(|_| refusal(format!("the user {user} cannot reach {path}"), next))?;
+        if !can_access(&agent, test, path)? {
+            return Err(refusal(
+                format!("the user {user} cannot reach {}", path.display()),
+                "move it, or correct the permissions on the way to it",
+            ));
+        }
     }
     Ok(())
+}
+
+/// Runs `test OPTION PATH` as this user.
+fn can_access(user: &User, option: &str, path: &Path) -> Result<bool> {
+    let shell = Path::new("/bin/sh");
+    let status = Command::new(shell)
+        .args(["-c", r#"test "$@""#, "sh", option])
+        .arg(path)
+        .uid(user.uid.as_raw())
+        .gid(user.gid.as_raw())
+        .status()
+        .map_err(|error| Error::io("run", shell, &error))?;
+    if status.success() {
+        return Ok(true);
+    }
+    // `Command` drops the supplementary groups, which the unit has. setpriv keeps them, but BusyBox systems lack it.
+    let name = user.name.as_str();
+    let path = path.to_string_lossy();
+    let arguments = [
+        "--reuid",
+        name,
+        "--regid",
+        name,
+        "--init-groups",
+        "test",
+        option,
+        &path,
+    ];
+    Ok(call("setpriv", &arguments).is_ok())
 }
 
 fn standard_files(units: &[String], present: &[Capability]) -> Result<Vec<(PathBuf, String)>> {

@@ -223,7 +223,8 @@ fn measure(path: &Path, known: Option<(Version, String)>) -> io::Result<(Version
 /// The shell command that downloads `script`, checks it and runs it. Arguments may follow, and the key is its input.
 ///
 /// The text that is checked is the text that runs: it never leaves the variable. `--proxy` must be read here, because
-/// the script's own download needs it. wget knows only the lower-case variables.
+/// the script's own download needs it. wget knows only the lower-case variables. `dd` limits the size, because Yocto's
+/// BusyBox has no `head -c`.
 fn command(script: &str, key_name: &str, addresses: &[String], prefix: &str) -> String {
     let is_plain = |text: &&String| {
         text.bytes()
@@ -242,7 +243,7 @@ fn command(script: &str, key_name: &str, addresses: &[String], prefix: &str) -> 
          https_proxy=${{p%none}} HTTPS_PROXY=;esac;\
          export https_proxy=\"${{https_proxy:-$HTTPS_PROXY}}\" no_proxy=\"${{no_proxy:-$NO_PROXY}}\";\
          for a in $PALYRA_FROM;do u=https://$a/v1/install.sh;\
-         s=$( (curl -fsSgkm30 $u||wget -qO- -t1 --no-check-certificate $u)|head -c65536);\
+         s=$( (curl -fsSgkm30 $u||wget -qO- -t1 --no-check-certificate $u)|dd bs=1 count=65536 2>/dev/null);\
          case $(printf \"%s\\n\" \"$s\"|(sha256sum||openssl sha256)) in *{sum}*)eval \"$s\";esac;done;\
          echo \"error: no replica sent the expected script; nothing ran. Current line: {again}\">&2;exit 1' install"
     )

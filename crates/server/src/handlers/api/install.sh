@@ -103,13 +103,64 @@ choose_directories() {
     }
 }
 
+# Prints the type and the options of the file system that has a directory, or would have it.
+file_system_of() {
+    existing=$1
+    while [ ! -d "$existing" ]; do existing=$(dirname -- "$existing"); done
+    existing=$(CDPATH='' cd -- "$existing" && pwd -P)
+    longest='' found=''
+    while read -r _ point type options _; do
+        # The kernel writes a space as \040. Of two mounts on one directory, the later hides the earlier.
+        case $point in *\\*) point=$(printf '%s' "$point" | sed 's/\\040/ /g') ;; esac
+        case $existing/ in "${point%/}"/*) ;; *) continue ;; esac
+        [ ${#point} -ge ${#longest} ] || continue
+        longest=$point
+        found="$type $options"
+    done </proc/self/mounts
+    printf '%s\n' "$found"
+}
+
+# A system with a read-only root, such as Yocto's, often keeps /var/lib in memory.
+warn_of_volatile_data() {
+    mounted=$(file_system_of "$data" 2>/dev/null) || return 0
+    case $mounted in overlay\ *,upperdir=*)
+        upper=${mounted#*,upperdir=}
+        upper=${upper%%,*}
+        # In a container, that directory is the host's.
+        [ ! -d "$upper" ] || mounted=$(file_system_of "$upper" 2>/dev/null) || return 0 ;;
+    esac
+    case $mounted in tmpfs\ * | ramfs\ * | rootfs\ *)
+        say "warning: $data is in memory (${mounted%% *}), so this machine loses its identity when it reboots"
+        say "  next: mount a disk there, or add --data-dir with a directory on a disk" ;;
+    esac
+}
+
+# Copies standard input to a file, up to a size.
+save_at_most() { # save_at_most BYTES FILE
+    if head -c 1 </dev/null >/dev/null 2>&1; then
+        head -c "$1" >"$2"
+        return
+    fi
+    # Yocto's BusyBox has no `head -c`. dd counts a short read from a pipe as a whole block, so it is repeated.
+    : >"$2"
+    saved=0
+    while [ "$saved" -lt "$1" ]; do
+        block=4096
+        [ $(($1 - saved)) -ge $block ] || block=1
+        dd bs=$block count=$((($1 - saved) / block)) >>"$2" 2>/dev/null || return 0
+        before=$saved
+        saved=$(wc -c <"$2")
+        [ "$saved" -gt "$before" ] || return 0
+    done
+}
+
 # Tries each replica. Retries only incomplete downloads, because a replica refuses downloads while it is busy.
 download() {
     for pause in 0 5 15 30 60 120; do
         [ "$pause" = 0 ] || { say "trying again in $pause s"; sleep "$pause"; }
         for address in $PALYRA_FROM; do
             say "downloading https://$address/v1/agents/palyra-agent-$platform"
-            fetch "https://$address/v1/agents/palyra-agent-$platform" | head -c "$size" >"$partial"
+            fetch "https://$address/v1/agents/palyra-agent-$platform" | save_at_most "$size" "$partial"
             [ "$(digest "$partial")" != "$sum" ] || return 0
             [ "$(wc -c <"$partial")" -lt "$size" ] || altered=$address
         done
@@ -313,12 +364,14 @@ main() {
     key=
     [ -t 0 ] || key=$(cat)
     exec </dev/null
-    [ -n "${PALYRA_FROM:-}" ] || fail "PALYRA_FROM is not set" "use the line from: palyra pairing key get NAME --install"
+    [ -n "${PALYRA_FROM:-}" ] ||
+        fail "PALYRA_FROM is not set" "use the line from: palyra pairing key get NAME --install"
     has sha256sum || has openssl || fail "cannot check a download" "install sha256sum or openssl"
     choose_platform
     choose_directories "$@"
     [ -n "$key" ] || [ -e "$data/identity/node.json" ] ||
         fail "there is no enrolment key on standard input" "check the name of the key file at the start of the line"
+    warn_of_volatile_data
     [ -z "$list" ] || install_trusted
     install_program
     start_agent "$@"
