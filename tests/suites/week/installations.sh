@@ -69,7 +69,7 @@ package() {
             systemctl daemon-reload; systemctl -q enable --now palyra-agent'
     await_job packaged
     says options.conf on packaged 'palyra-agent install --system --data-dir /var/lib/palyra-agent'
-    says 'as the user palyra-agent' on packaged "$(written root 'sudo palyra-agent manage')"
+    says 'as the user palyra-agent' on packaged "$(written root 'sudo "')"
     works_as_an_administrator packaged palyra-agent
     keeps_its_options packaged palyra-agent
     script own root 'dpkg -i /share/palyra-agent_*.deb' | on packaged 'cat >>/etc/palyra-agent/capabilities.toml'

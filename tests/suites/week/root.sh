@@ -91,7 +91,7 @@ root_off() {
         has_no_root $machine
         reboot_machine $machine
         has_no_root $machine
-        says '' on $machine "$(written root 'sudo palyra-agent manage')"
+        says '' on $machine "$(written root 'sudo "')"
         await_job $machine
         has_root $machine
         reboot_machine $machine
