@@ -100,7 +100,7 @@ tools() {
     says '"{{ 6\*7 }} {{ 7\*8 }}"' ansible -i fleet.yml site_brno -m debug \
         -a 'msg="{{ palyra_name }} {{ palyra_labels.note }}"' </dev/null
     # Ansible's module `synchronize` gives these options to rsync in this way.
-    says '' rsync -a --rsh "ssh $(sed -n 's/.*ssh_common_args: !unsafe //p' fleet.yml | jq -r .)" \
+    says '' rsync -a --rsh "ssh $(jq -r .palyra.vars.ansible_ssh_common_args.__ansible_unsafe fleet.yml)" \
         playbook.yml root@till-1.palyra:/tmp/
     find .ansible/cp -type s -exec ssh -q -S {} -O exit none.palyra \;
 
@@ -120,7 +120,7 @@ log_index() { palyra cluster status -o json | jq -e '[.. | .last_log_index? // e
 scrapes() {
     local n rows index
     prepare_ports
-    for n in 1 2 3 4; do says connected on till-$n "$(written exporters 'sudo palyra-agent manage')"; done
+    for n in 1 2 3 4; do says connected on till-$n "$(written exporters 'sudo ')"; done
     says '' guide ssh 'palyra node label'
     await 60 "the port of till-4" says metrics palyra node describe till-4
     listen exporters 'palyra node proxy'
@@ -175,7 +175,7 @@ cuts() {
     lab start spare
     says '' lab enrol spare --manage till
     fails 255 'port' palyra ssh root@spare true
-    says connected on spare "$(grep -o 'sudo palyra-agent restart --ssh' "$source/docs/guides/ssh.md")"
+    says connected on spare "$(grep -o 'sudo [^`]* restart --ssh' "$source/docs/guides/ssh.md")"
     open_shell spare
     says '' palyra device rotate spare --wait
     says '' palyra operator renew

@@ -1,9 +1,9 @@
 //! `palyra node`: the operators' commands for the fleet, and those of `palyra_agent` for this machine's agent.
 
+mod ansible;
 mod connect;
 mod copy;
 mod health;
-mod inventory;
 pub(crate) mod invoke;
 mod label;
 mod proxy;
@@ -199,7 +199,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 })
                 .await?;
             let settings = super::ssh::Route::default().settings_to_save(global, &session.name)?;
-            let (text, warnings) = inventory::render(&nodes, &settings);
+            let (text, warnings) = ansible::render(&nodes, &settings);
             warnings.iter().for_each(|it| note(&format!("warning: {it}")));
             out.write(&text)?;
         }

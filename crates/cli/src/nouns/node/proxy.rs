@@ -23,8 +23,8 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
+use super::ansible::identifier;
 use super::connect::is_allowed;
-use super::inventory::identifier;
 use crate::nouns::ssh::{SUFFIX, parse_port};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::features;

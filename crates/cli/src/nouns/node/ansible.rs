@@ -1,12 +1,14 @@
-//! `palyra node ls -o ansible`: an inventory in YAML, with a group for each operator label.
+//! `palyra node ls -o ansible`: an inventory in JSON, with a group for each operator label. Ansible also reads JSON
+//! from a file named `*.yml`.
 //!
-//! Invariants: a machine cannot choose its groups, or pose as a group or another host; every value is marked `!unsafe`,
+//! Invariants: a machine cannot choose its groups, or pose as a group or another host; every value is marked as unsafe,
 //! because Ansible evaluates templates in other values.
 
 use std::collections::BTreeMap;
 
 use palyra_client::ids::is_ulid;
 use palyra_proto::node::v1::NodeInfo;
+use serde_json::{Map, Value, json};
 
 use crate::nouns::ssh::{SUFFIX, is_plain};
 
@@ -14,6 +16,8 @@ use crate::nouns::ssh::{SUFFIX, is_plain};
 const FLEET: &str = "palyra";
 /// The names that mean something else in Ansible's patterns and in `delegate_to`.
 const RESERVED: [&str; 5] = ["all", "ungrouped", "localhost", "127.0.0.1", FLEET];
+/// Ansible takes an object with a key that starts like this for an encoded value, such as an encrypted one.
+const MARKER: &str = "__ansible_";
 
 /// A label as a name that Ansible accepts for a group, and Prometheus for a label.
 pub(super) fn identifier(text: &str) -> String {
@@ -25,32 +29,56 @@ pub(super) fn identifier(text: &str) -> String {
     }
 }
 
-/// A string of YAML with only printable ASCII.
-fn string(text: &str) -> String {
-    let escaped = text.chars().map(|it| match it {
-        '"' | '\\' => format!("\\{it}"),
-        ' '..='~' => it.to_string(),
-        _ => format!("\\U{:08x}", u32::from(it)),
-    });
-    format!("\"{}\"", String::from_iter(escaped))
+/// Marks a value as plain text. YAML's tag `!unsafe` is not enough: ansible-core 2.19 guesses the type of a tagged
+/// value despite its quotes, so `no` becomes false, and `2026-13-01` makes the whole file invalid.
+fn literal(text: &str) -> Value {
+    json!({ "__ansible_unsafe": text })
 }
 
-/// A host with its variables.
-fn entry(node: &NodeInfo, host: &str) -> String {
-    let mut text = format!("    {}:\n", string(host));
-    for (name, value) in [
-        ("ansible_host", &format!("{host}.{SUFFIX}")),
-        ("palyra_id", &node.device_id),
-        ("palyra_name", &node.name),
-    ] {
-        text += &format!("      {name}: !unsafe {}\n", string(value));
+/// Formats JSON with only printable ASCII, so that a machine's name cannot control a terminal.
+fn to_ascii(value: &Value) -> String {
+    let mut text = String::new();
+    for unit in format!("{value:#}\n").encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(byte @ (b'\n' | b' '..=b'~')) => text.push(char::from(byte)),
+            _ => text += &format!("\\u{unit:04x}"),
+        }
     }
+    text
+}
+
+/// Whether Ansible reads a key as plain text. JSON cannot mark a key, and a loop over the labels evaluates one.
+fn is_literal_key(key: &str) -> bool {
+    !key.starts_with(MARKER) && !key.contains('{')
+}
+
+fn host_variables(node: &NodeInfo, host: &str) -> Value {
     let labels = node
         .operator_labels
         .iter()
-        .map(|(key, value)| format!("!unsafe {}: !unsafe {}", string(key), string(value)));
-    text += &format!("      palyra_labels: {{{}}}\n", Vec::from_iter(labels).join(", "));
-    text
+        .filter(|(key, _)| is_literal_key(key))
+        .map(|(key, value)| (key.clone(), literal(value)));
+    json!({
+        "ansible_host": literal(&format!("{host}.{SUFFIX}")),
+        "palyra_id": literal(&node.device_id),
+        "palyra_name": literal(&node.name),
+        "palyra_labels": Map::from_iter(labels),
+    })
+}
+
+fn fleet_variables(settings: &[String]) -> Value {
+    // The module `synchronize` passes this to rsync, which knows quotes but no backslash.
+    let option = |it: &String| format!("-o '{}'", it.replace('\'', r#"'"'"'"#));
+    let options = Vec::from_iter(settings.iter().map(option)).join(" ");
+    json!({ "ansible_ssh_common_args": literal(&options), "ansible_ssh_timeout": 60 })
+}
+
+fn omitted_labels(nodes: &[&NodeInfo]) -> Option<String> {
+    let mut keys = nodes.iter().flat_map(|node| node.operator_labels.keys());
+    let key = keys.find(|key| !is_literal_key(key))?;
+    Some(format!(
+        "palyra_labels leaves out keys that Ansible would interpret, such as {key:?}"
+    ))
 }
 
 fn claimed_labels(nodes: &[&NodeInfo]) -> Option<String> {
@@ -99,13 +127,7 @@ pub(super) fn render(nodes: &[NodeInfo], settings: &[String]) -> (String, Vec<St
             node.device_id.clone()
         }
     };
-    // The module `synchronize` passes this to rsync, which knows quotes but no backslash.
-    let option = |it: &String| format!("-o '{}'", it.replace('\'', r#"'"'"'"#));
-    let options = Vec::from_iter(settings.iter().map(option)).join(" ");
-    let mut text = format!(
-        "{FLEET}:\n  vars:\n    ansible_ssh_common_args: !unsafe {}\n    ansible_ssh_timeout: 60\n  hosts:\n",
-        string(&options)
-    );
+    let mut hosts = Map::new();
     for node in &nodes {
         let host = host(node);
         warnings.extend((host != node.name).then(|| {
@@ -114,32 +136,32 @@ pub(super) fn render(nodes: &[NodeInfo], settings: &[String]) -> (String, Vec<St
                 node.name
             )
         }));
-        text += &entry(node, &host);
+        let variables = host_variables(node, &host);
+        hosts.insert(host, variables);
     }
+    let mut inventory = json!({ FLEET: { "vars": fleet_variables(settings), "hosts": hosts } });
     for (name, labels) in &groups {
         if labels.len() > 1 {
             warnings.push(format!(
                 "the group {name} is left out, because it would mix {:?}; select with -l instead",
                 labels.keys()
             ));
-            continue;
+        } else if name.starts_with(MARKER) {
+            warnings.push(format!(
+                "the group {name} is left out, because Ansible reserves its name"
+            ));
+        } else {
+            let members = labels.values().flatten().map(|node| (host(node), Value::Null));
+            inventory[name] = json!({ "hosts": Map::from_iter(members) });
         }
-        text += &format!("{}:\n  hosts:\n", string(name));
-        text.extend(
-            labels
-                .values()
-                .flatten()
-                .map(|node| format!("    {}:\n", string(&host(node)))),
-        );
     }
+    warnings.extend(omitted_labels(&nodes));
     warnings.extend(claimed_labels(&nodes));
-    (text, warnings)
+    (to_ascii(&inventory), warnings)
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_yaml_ng::Value;
-
     use super::*;
 
     #[test]
@@ -164,21 +186,34 @@ mod tests {
             ..NodeInfo::default()
         };
         let (text, warnings) = render(&Vec::from_iter(names.iter().enumerate().map(node)), &[]);
-        let read: Value = serde_yaml_ng::from_str(&text).unwrap();
-        let keys = |it: &Value| {
-            Vec::from_iter(it.as_mapping().unwrap().keys().map(|it| it.as_str().unwrap())).join(" ")
-        };
+        let read: Value = serde_json::from_str(&text).unwrap();
+        assert!(text.is_ascii(), "{text}");
+        let keys = |it: &Value| Vec::from_iter(it.as_object().unwrap().keys().map(String::as_str)).join(" ");
         assert_eq!(
             [keys(&read), keys(&read["site_brno"]["hosts"])],
             ["palyra site_brno", "till-1"]
         );
         for (at, name) in names.iter().enumerate().skip(1) {
             let value = &read[FLEET]["hosts"][format!("ID{at}")]["palyra_name"];
-            assert!(
-                matches!(value, Value::Tagged(it) if it.tag == "unsafe" && it.value == *name),
-                "{text}"
-            );
+            assert_eq!(*value, json!({ "__ansible_unsafe": name }), "{text}");
         }
         assert_eq!(warnings.len(), names.len() + 1, "{warnings:?}");
+    }
+
+    #[test]
+    fn label_key_cannot_pose_as_a_template_or_an_encoded_value() {
+        let node = NodeInfo {
+            name: "till-1".to_owned(),
+            operator_labels: ["__ansible_vault", "{{6*7}}"]
+                .map(|key| (key.to_owned(), "x".to_owned()))
+                .into(),
+            ..NodeInfo::default()
+        };
+        let (text, warnings) = render(&[node], &[]);
+        assert!(
+            !text.contains("__ansible_vault") && !text.contains("6*7"),
+            "{text}"
+        );
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
     }
 }
