@@ -78,6 +78,7 @@ check full    chaos             with jepsen suite chaos
 check full    chaos-mutant      chaos_mutant
 
 check long    static-agents     static_agents
+check long    systems           other_systems
 check long    windows           suite windows
 check long    local-model       suite models local_model
 check long    long-sim-mix      simulation 1..10000
@@ -139,7 +140,7 @@ lint_scripts() {
         cluster/lab{,-packages,-setup,-systems} \
         cluster/{measure-ssh,progress,workers.sh,example/api-call,example/bundle/greet} wasm/build \
         cluster/example/pipelines/web/build cluster/example/orders/make-images \
-        crates/capability/src/standard.sh crates/runner/src/containers/container.sh \
+        crates/capability/src/standard/*.sh crates/runner/src/containers/container.sh \
         crates/server/src/handlers/api/install.sh packaging/{removal.sh,deb/*} \
         packaging/{build-agent,build-windows-agent,package-agent,lib.sh,agent/{setup,postinst,prerm,postrm}}
 }
@@ -327,6 +328,8 @@ with() { build --bin "$1"; "${@:2}"; } # with PROGRAM COMMAND...
 demo() { build; ./cluster/up --demo; }
 package() { build --bin palyra-discord --bin jepsen; wasm_runner && ./cluster/package && ./packaging/try; }
 static_agents() { ./packaging/build-agent && suite agent; }
+# Debian 11 needs the static agent. A scheduled run may have `static-agents` in another job.
+other_systems() { ./packaging/build-agent "$(uname -m)" && suite systems; }
 budgets() { need_counting && with instruction-budgets "$PALYRA_BIN/instruction-budgets" "${budget_options[@]}"; }
 
 # Every profile uses a development build of palyra-wasm, because a release build of wasmtime takes much longer.
