@@ -14,6 +14,7 @@ mod feed;
 mod fleet;
 mod growth;
 mod heartbeat;
+mod inventory;
 mod lease;
 mod link;
 mod lists;
@@ -136,6 +137,8 @@ enum Command {
     Growth(growth::Args),
     /// Measure latency and memory for the first page of a filtered, sorted list in a large fleet
     Lists(lists::Args),
+    /// Measure the search for a package in a large fleet, beside the list of its nodes
+    Inventory(inventory::Args),
     /// Measure latency and memory of a recall among many memory items, by words and with vectors
     Recall(recall::Args),
     /// Measure the cost of the log archive for writes, and the speed and memory of its replay
@@ -224,6 +227,7 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Footprint(args) => Box::pin(salt::footprint::run(args, keep)).await,
         Command::Pair(args) => Box::pin(pairing::run(args, keep)).await,
         Command::Growth(args) => Box::pin(growth::run(args, keep)).await,
+        Command::Inventory(args) => Box::pin(inventory::run(args, keep)).await,
         Command::Lists(args) => Box::pin(lists::run(args, keep)).await,
         Command::Recall(args) => Box::pin(recall::run(args, keep)).await,
         Command::Archive(args) => Box::pin(archive::run(args, keep)).await,

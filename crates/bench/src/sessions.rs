@@ -275,6 +275,8 @@ impl Round {
             sent_bytes: 100_000,
             received_bytes: 100_000,
             round_trip_ms: 1,
+            memory_percent: 50,
+            disk_percent: 50,
         })
     }
 

@@ -19,6 +19,8 @@ const EVERY_MIN: Duration = Duration::from_secs(5);
 const PROBE_EVERY: &str = "30s";
 /// The default timeout of a probe. No interval is shorter.
 const PROBE_TIMEOUT: Duration = EVERY_MIN;
+/// The shortest default timeout of a program. Monitoring plugins wait ten seconds before they report a hung service.
+const TIMEOUT_MIN_SECONDS: u64 = 15;
 /// A threshold that no value reaches.
 const NEVER: u32 = 1_000_000;
 /// The checks that ship with the agent, with the defaults of `every`, `warning` and `critical`.
@@ -82,9 +84,13 @@ fn parse_every(text: &str) -> Result<Duration, String> {
 
 impl CheckEntry {
     /// Builds the capability for this entry of `file`.
-    pub(super) fn check(self, file: &Path) -> Result<Capability, String> {
+    pub(super) fn check(mut self, file: &Path) -> Result<Capability, String> {
         if let Some(probe) = self.probe()? {
             return self.check_probe(probe, file);
+        }
+        // Only root sees the libraries of other users' processes, and release 0.4 wrote this entry without a user.
+        if self.builtin.as_deref() == Some("reboot") && file.starts_with(super::DEFINITIONS) {
+            self.user.get_or_insert("root".to_owned());
         }
         let (entry, every) = self.expand()?;
         let program = check_program(entry, file)?;
@@ -192,7 +198,7 @@ impl CheckEntry {
         let every = parse_every(every.ok_or("missing field `every`, such as every = \"1m\"")?)?;
         entry
             .timeout
-            .get_or_insert(format!("{}s", every.as_secs().min(120)));
+            .get_or_insert(format!("{}s", every.as_secs().clamp(TIMEOUT_MIN_SECONDS, 120)));
         Ok((entry, every))
     }
 }
@@ -207,8 +213,12 @@ pub fn file(taken: &[String]) -> String {
         }
         text += &format!("\n[[check]]\nbuiltin = {name:?}\nevery = {every:?}\nwarning = {warning}\n");
         text.extend((critical != NEVER).then(|| format!("critical = {critical}\n")));
-        // The agent's user may not see every file system, or the package manager's cache.
-        text.extend(["disk", "updates"].contains(&name).then_some("user = \"root\"\n"));
+        // The agent's user may not see every file system and process, or the package manager's cache.
+        text.extend(
+            ["disk", "updates", "reboot"]
+                .contains(&name)
+                .then_some("user = \"root\"\n"),
+        );
     }
     text
 }

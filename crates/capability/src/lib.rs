@@ -64,6 +64,8 @@ pub const OPEN_URL: &str = "desktop.open_url";
 pub const RELOAD: &str = "system.reload";
 /// The name of the built-in capability that upgrades the agent.
 pub const UPGRADE: &str = "agent.upgrade";
+/// The agent and the root runner both read the `.toml` files in this directory.
+pub const DEFINITIONS: &str = "/etc/palyra/capabilities.d";
 /// The maximum number of capabilities on one node, including built-in ones.
 pub const MAX_CAPABILITIES: usize = limits::CAPABILITIES;
 /// The longest name, in characters.

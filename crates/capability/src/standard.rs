@@ -54,6 +54,14 @@ pub fn standard_call(args: &[String]) -> Option<&[String]> {
     args.get(3..).filter(|_| args[1] == SCRIPT)
 }
 
+/// Whether this is the standard `packages.list`, and needs nobody's consent. The agent then reports its inventory.
+#[must_use]
+pub fn shares_packages(capability: &Capability) -> bool {
+    let is_standard =
+        matches!(&capability.action, Action::Program(program) if standard_call(&program.args).is_some());
+    is_standard && capability.name == palyra_types::names::PACKAGES_LIST && !capability.local_mediation
+}
+
 /// The argument that names the unit, if this is the program of the standard [`LOGS_READ`].
 pub fn log_unit(program: &Program) -> Option<&str> {
     match standard_call(&program.args)? {

@@ -16,6 +16,20 @@ pub fn plain(text: &str, max: usize) -> String {
     plain
 }
 
+/// Removes the escape sequences with which programs colour their output or move the cursor.
+pub fn without_colours(text: &str) -> String {
+    let mut pieces = text.split("\u{1b}[");
+    let mut plain = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let rest = piece.trim_start_matches(|character| matches!(character, ' '..='?'));
+        plain.push_str(
+            rest.strip_prefix(|last| matches!(last, '@'..='~'))
+                .unwrap_or(piece),
+        );
+    }
+    plain
+}
+
 /// Converts a successful program's stdout to JSON: valid JSON is kept, and other text becomes a JSON string. Trailing
 /// whitespace is removed.
 ///
@@ -86,6 +100,14 @@ mod tests {
         );
         let deep = "[".repeat(JSON_DEPTH + 1) + &"]".repeat(JSON_DEPTH + 1);
         assert!(to_json(deep.into(), 1000).unwrap_err().1.contains("64 levels"));
+    }
+
+    #[test]
+    fn colours_are_removed_with_their_parameters() {
+        assert_eq!(
+            without_colours("\u{1b}[1;31mdown\u{1b}[0m [1] \u{1b}["),
+            "down [1] "
+        );
     }
 
     #[test]

@@ -90,11 +90,15 @@ async fn run(cli: Cli) -> Result {
     let global = cli.global;
     let has_csv = matches!(
         cli.command,
-        Command::Core(nouns::Command::Rollout(nouns::rollout::Verb::Results(_)))
+        Command::Core(
+            nouns::Command::Rollout(nouns::rollout::Verb::Results(_))
+                | nouns::Command::Node(nouns::node::Verb::Ls(_))
+                | nouns::Command::Inventory(nouns::inventory::Verb::Ls(_) | nouns::inventory::Verb::Diff(_))
+        )
     );
     if global.output == output::Format::Csv && !has_csv {
         return Err(Failure::usage(
-            "only `palyra rollout results ROLLOUT` prints CSV",
+            "only `palyra rollout results ROLLOUT`, `node ls`, `inventory ls` and `inventory diff` print CSV",
             "use -o json or -o jsonl",
         ));
     }

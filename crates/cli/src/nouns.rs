@@ -19,10 +19,12 @@ pub(crate) mod device;
 pub(crate) mod doctor;
 pub(crate) mod egress;
 pub(crate) mod grant;
+pub(crate) mod inventory;
 pub(crate) mod job;
 pub(crate) mod journal;
 pub(crate) mod lease;
 pub(crate) mod limit;
+pub(crate) mod logs;
 pub(crate) mod node;
 pub(crate) mod operator;
 pub(crate) mod pairing;
@@ -49,6 +51,16 @@ crate::shared::registry::commands! {
         /// Enrol new machines with pairing codes and tickets
         #[command(subcommand)]
         Pairing(pairing::Verb) => pairing::run,
+        /// Find packages on machines, now or in the past, and export them for a scanner
+        #[command(subcommand)]
+        Inventory(inventory::Verb) => inventory::run,
+        /// Read or follow the log of a unit on one machine or many
+        #[command(
+            after_help = "Example:\n  palyra logs till --node till-1 --since 22:00 --until 23:00\n  \
+                palyra logs shop.web -l site=brno --grep '(?i)error' --follow\n\n\
+                Exit code 12: the log of some machine could not be read."
+        )]
+        Logs(logs::Logs) => logs::run,
         /// Run the system's ssh to a node, through the cluster
         #[command(after_help = "Example:\n  palyra ssh root@till-1\n  palyra ssh -t till-1 sudo journalctl -f")]
         Ssh(ssh::Ssh) => ssh::run,

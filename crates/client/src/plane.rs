@@ -144,6 +144,20 @@ impl Connection {
         }
     }
 
+    /// Uploads the node's list of packages.
+    ///
+    /// # Errors
+    /// Fails if the replica rejects the request or the connection breaks.
+    pub async fn report_inventory(
+        &self,
+        request: wire::ReportInventoryRequest,
+    ) -> Answer<wire::ReportInventoryResponse> {
+        match self {
+            Connection::Grpc(channel) => answer(grpc(channel).report_inventory(request).await),
+            Connection::Quic(quic) => quic.unary(method::REPORT_INVENTORY, &request).await,
+        }
+    }
+
     /// Replaces the input schemas of the node's capabilities.
     ///
     /// # Errors

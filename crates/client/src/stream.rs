@@ -171,7 +171,7 @@ impl Client {
     pub async fn connect_to(&self, target: Target) -> Result<ByteStream, Error> {
         let (pool, since) = (self.pool(), Instant::now());
         let deadline = since + self.timeout();
-        let patience = if let Some(target::Kind::Node(_)) = target.kind {
+        let patience = if let Some(target::Kind::Node(_) | target::Kind::Log(_)) = target.kind {
             PORT_TIMEOUT
         } else {
             WELCOME_TIMEOUT

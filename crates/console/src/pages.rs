@@ -10,6 +10,7 @@ mod connections;
 pub(crate) mod deployments;
 mod diagnosis;
 pub(crate) mod egress;
+mod failures;
 mod files;
 mod grants;
 mod health;

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod deployments;
+mod node;
 mod overview;
 mod secrets;
 mod sentences;

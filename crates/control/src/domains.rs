@@ -59,6 +59,7 @@ pub(crate) mod nodes {
     pub(crate) mod endpoints;
     pub(crate) mod health;
     pub(crate) mod info;
+    pub(crate) mod inventory;
     pub(crate) mod labels;
     pub(crate) mod links;
     pub(crate) mod liveness;
@@ -82,6 +83,7 @@ pub(crate) mod work {
     pub(crate) mod deployments;
     pub(crate) mod dispatch;
     pub(crate) mod files;
+    pub(crate) mod parameters;
     pub(crate) mod policy;
     pub(crate) mod report;
     pub(crate) mod rollouts;

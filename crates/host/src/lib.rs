@@ -18,4 +18,5 @@ pub mod sys;
 pub mod systemd;
 pub mod text;
 pub mod unit;
+pub mod unit_log;
 pub mod url;

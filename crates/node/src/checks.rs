@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use palyra_bundle::life::{CheckEnd, CheckResult};
-use palyra_capability::text::plain;
+use palyra_capability::text::{plain, without_colours};
 use palyra_capability::{Action, Capability, Outcome, exec, health, standard_call};
 use palyra_types::facts::{CAUSE, CHECK};
 use palyra_types::limits::CHECK_CAUSE;
@@ -154,8 +154,8 @@ impl Checks {
         }
     }
 
-    /// Runs the shipped checks after a job that may have changed packages, and reports their results. The
-    /// operator's next command can then select the machines that need a reboot.
+    /// Runs the shipped checks after a job that may have changed packages, and reports their results and the
+    /// inventory. The operator's next command can then select the machines that need a reboot.
     pub(crate) async fn refresh(&self, job: &Outcome) {
         if *job == Outcome::Detached {
             return;
@@ -166,6 +166,7 @@ impl Checks {
         };
         let asked = Vec::from_iter(self.running().values().filter_map(ask));
         drop(timeout(REFRESH_WAIT, futures::future::join_all(asked)).await);
+        self.facts.read_again();
         self.facts.sent().await;
     }
 }
@@ -278,6 +279,7 @@ async fn measure(checks: &Checks, check: &Capability) -> CheckResult {
         (None, None) => (CheckEnd::NotRun, "it did not run".to_owned()),
     };
     // A plugin's measurements follow a bar, and its details follow the first line.
+    let text = without_colours(&text);
     let line = text.trim().split(['|', '\n']).next().unwrap_or_default().trim();
     let cause = match end {
         CheckEnd::Exited(0) => String::new(),

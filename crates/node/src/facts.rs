@@ -1,26 +1,34 @@
-//! Reports the machine's facts while a session lasts. [`machine`] reads them.
+//! Reports the machine's facts while a session lasts. [`machine`] and [`inventory`] read them.
 //!
 //! Invariants: the agent sends facts only if they differ from those that the cluster has; a change is sent only after
 //! two readings agree, so a value that comes and goes causes no log entry; a failed report never ends the session.
 
 mod addresses;
+mod excerpts;
+mod hardware;
+mod inventory;
 pub(crate) mod machine;
 #[cfg(test)]
 mod tests;
+pub(crate) mod usage;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_client::{Connection, link};
-use palyra_proto::node::v1::ReportFactsRequest;
-use palyra_types::facts::{BUNDLE, MCP_FAILING, STATE, UNAVAILABLE, check_of, digest, is_optional};
-use tokio::sync::watch;
+use palyra_proto::node::v1::{ReportFactsRequest, ReportInventoryRequest};
+use palyra_types::facts::{
+    ADDED_NAMES, BUNDLE, INVENTORY, MCP_FAILING, STATE, UNAVAILABLE, check_of, digest, is_optional,
+};
+use tokio::sync::{OnceCell, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 use crate::base::CALL;
 use crate::mcp::Servers;
+use crate::runner_client;
 
 /// The time between two readings of the facts.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -28,6 +36,10 @@ const INTERVAL: Duration = Duration::from_secs(30);
 const METERED_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The first and the longest backoff after a failed report.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10 * 60));
+/// The longest backoff on a metered link. A cluster of an earlier release is asked again for as long as it runs.
+const METERED_BACKOFF: Duration = Duration::from_secs(4 * 3_600);
+/// How long the upload of a list of packages may take.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a job that changed an [`Extra`] fact waits for the report.
 const EXTRA_WAIT: Duration = Duration::from_secs(10);
@@ -68,6 +80,10 @@ pub(crate) struct Extra {
     is_pending: watch::Sender<bool>,
     /// Whether the agent has just started, and is still looking at its bundles.
     is_incomplete: watch::Sender<bool>,
+    packages: inventory::Packages,
+    excerpts: excerpts::Excerpts,
+    /// The serial number, once the root runner has answered.
+    serial: OnceCell<Option<String>>,
 }
 
 /// The part of the agent that sets a fact.
@@ -113,6 +129,37 @@ impl Extra {
         });
     }
 
+    /// Turns the inventory on or off.
+    pub(crate) fn set_inventory(&self, is_enabled: bool) {
+        if self.packages.enable(is_enabled) {
+            self.read_again();
+        }
+    }
+
+    /// Has all facts read and reported at once, as after a job that may have changed packages.
+    pub(crate) fn read_again(&self) {
+        self.is_pending.send_replace(self.facts.receiver_count() > 0);
+        self.facts.send_modify(|_| {});
+    }
+
+    /// Adds the inventory, and a serial number that only root can read, to the machine's facts.
+    async fn complete(&self, facts: &mut Facts) {
+        if let Some(reading) = self.packages.current(facts).await {
+            facts.insert(INVENTORY.to_owned(), reading.fact.clone());
+        }
+        if facts.contains_key("serial") || !Path::new(palyra_runner::SERIAL_FILE).exists() {
+            return;
+        }
+        let ask = || async {
+            runner_client::serial()
+                .await
+                .map(|text| hardware::real_serial(&text))
+        };
+        if let Ok(Some(serial)) = self.serial.get_or_try_init(ask).await {
+            facts.insert("serial".to_owned(), serial.clone());
+        }
+    }
+
     async fn completed(&self) {
         let mut is_incomplete = self.is_incomplete.subscribe();
         let _ = timeout(INCOMPLETE_WAIT, async {
@@ -156,28 +203,7 @@ impl Reporter {
         let turn = Arc::new(tokio::sync::Mutex::new(()));
         let send = move |facts: Facts| {
             let (connection, device_id, extra) = (connection.clone(), device_id.clone(), Arc::clone(&extra));
-            let report = async move {
-                let sent = facts.clone();
-                let (checks, facts): (Facts, _) = facts.into_iter().partition(|(name, _)| is_optional(name));
-                let has_checks = !checks.is_empty();
-                let answer = connection.report_facts(ReportFactsRequest {
-                    device_id,
-                    facts,
-                    checks,
-                });
-                let answer = timeout(link::stretch(CALL), answer).await;
-                tracing::debug!(?answer, "reported the facts");
-                if extra
-                    .facts
-                    .borrow()
-                    .iter()
-                    .all(|(name, value)| sent.get(name) == Some(value))
-                {
-                    extra.is_pending.send_replace(false);
-                }
-                // A cluster that is still being upgraded gets the checks with a retry.
-                matches!(answer, Ok(Ok(stored)) if stored.has_checks || !has_checks)
-            };
+            let report = async move { report(&connection, device_id, &extra, facts).await };
             let turn = Arc::clone(&turn);
             async move {
                 // A further change must not cancel a report, because the replica would refuse the next for a while.
@@ -191,8 +217,10 @@ impl Reporter {
             let mut failing = servers.failing();
             failing.truncate(MCP_FAILING_MAX);
             let extra = own.facts.borrow().clone();
+            let own = Arc::clone(&own);
             async move {
                 let mut facts = spawn_blocking(machine).await.unwrap_or_default();
+                own.complete(&mut facts).await;
                 facts.extend(extra);
                 if !failing.is_empty() {
                     facts.insert(MCP_FAILING.to_owned(), failing.join(" "));
@@ -221,6 +249,55 @@ impl Reporter {
     }
 }
 
+/// Sends the facts, and the list of packages if the cluster asks for it. Returns whether the cluster has all of that.
+async fn report(connection: &Connection, device_id: String, extra: &Extra, sent: Facts) -> bool {
+    let (checks, rest): (Facts, Facts) = sent.clone().into_iter().partition(|(name, _)| is_optional(name));
+    let (added_facts, facts): (Facts, Facts) = rest
+        .into_iter()
+        .partition(|(name, _)| ADDED_NAMES.contains(&name.as_str()));
+    let has_checks = !checks.is_empty();
+    let has_added_facts = !added_facts.is_empty();
+    let request = ReportFactsRequest {
+        device_id: device_id.clone(),
+        facts,
+        checks,
+        added_facts,
+        excerpts: extra.excerpts.collect(&sent).await,
+    };
+    let excerpts = request.excerpts.len();
+    let answer = timeout(link::stretch(CALL), connection.report_facts(request)).await;
+    tracing::debug!(?answer, "reported the facts");
+    let mut is_complete = false;
+    if let Ok(Ok(stored)) = answer {
+        extra.excerpts.accepted(&sent, excerpts);
+        // A cluster that is still being upgraded gets the newer facts with a retry.
+        is_complete = (stored.has_checks || !has_checks) && (stored.has_added_facts || !has_added_facts);
+        if stored.lacks_inventory {
+            is_complete &= upload_inventory(connection, device_id, extra).await;
+        }
+    }
+    if extra
+        .facts
+        .borrow()
+        .iter()
+        .all(|(name, value)| sent.get(name) == Some(value))
+    {
+        extra.is_pending.send_replace(false);
+    }
+    is_complete
+}
+
+async fn upload_inventory(connection: &Connection, device_id: String, extra: &Extra) -> bool {
+    let Some(reading) = extra.packages.last().await else {
+        return false;
+    };
+    let list = reading.list.clone().into();
+    let upload = connection.report_inventory(ReportInventoryRequest { device_id, list });
+    let answer = timeout(link::stretch(UPLOAD_TIMEOUT), upload).await;
+    tracing::debug!(?answer, "uploaded the list of packages");
+    matches!(answer, Ok(Ok(_)))
+}
+
 /// Reads the facts periodically, and sends them when their digest is not `stored`. `send` returns whether the cluster
 /// accepted them. Never returns.
 async fn keep_current<R, S>(mut stored: Vec<u8>, read: impl Fn() -> R, send: impl Fn(Facts) -> S)
@@ -236,7 +313,12 @@ where
         if is_settled && current != *stored {
             if !send(facts).await {
                 sleep(backoff).await;
-                backoff = (backoff * 2).min(BACKOFF.1);
+                let longest = if link::is_metered() {
+                    METERED_BACKOFF
+                } else {
+                    BACKOFF.1
+                };
+                backoff = (backoff * 2).min(longest);
                 continue;
             }
             (stored, backoff) = (current.to_vec(), BACKOFF.0);

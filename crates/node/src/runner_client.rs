@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use palyra_bundle::{Delivery, Installed, code, platform};
 use palyra_capability::{Capability, MAX_GRACE, Outcome, Stop, StoredResult, reboot, stopped};
+use palyra_host::unit_log;
 use palyra_runner::services::Properties;
-use palyra_runner::{Activate, Request, Run, SOCKET, Settings, copies, has_units, job_file};
+use palyra_runner::{Activate, Activity, Request, Run, SOCKET, Settings, copies, has_units, job_file};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -28,7 +29,7 @@ type Stream = tokio::net::TcpStream;
 const POLL: Duration = Duration::from_millis(200);
 /// How long the agent waits for a service's state or output.
 const READ_WAIT: Duration = Duration::from_secs(10);
-const NO_ANSWER: &str =
+pub(crate) const NO_ANSWER: &str =
     "the root runner did not respond; on the machine, see: journalctl -u 'palyra-runner*'";
 
 async fn send(request: &Request) -> Result<Stream, String> {
@@ -42,7 +43,7 @@ async fn send(request: &Request) -> Result<Stream, String> {
         );
         stream.write_all(lines.as_bytes()).await.map(|()| stream)
     };
-    let next = "on the machine: sudo palyra-agent manage";
+    let next = "on the machine, as root: palyra-agent manage";
     sent.await
         .map_err(|error: io::Error| format!("cannot reach the root runner: {error}; {next}"))
 }
@@ -262,11 +263,7 @@ pub(crate) async fn confirm(data: &Path, running: &Installed) -> palyra_bundle::
 /// Names a system file that is not as this version has it. Only root can read some of them. Blocks.
 pub(crate) fn compare(copy: &Installed) -> Result<Option<String>, String> {
     let request = Request::Compare(copy.name.clone(), copy.digest.clone());
-    let asked = Handle::current().block_on(async { timeout(READ_WAIT, ask(&request)).await });
-    let payload = asked
-        .map_err(|_| NO_ANSWER.to_owned())?
-        .map_err(|error| error.message)?;
-    serde_json::from_str(&payload).map_err(|error| error.to_string())
+    Handle::current().block_on(read(&request))
 }
 
 /// Removes what the runner has of a bundle. Its services may postpone their stop for `wait`.
@@ -284,9 +281,9 @@ pub(crate) async fn output(name: &str, services: Vec<String>) -> palyra_bundle::
     if services.is_empty() {
         return Ok(String::new());
     }
-    let asked = timeout(READ_WAIT, ask(&Request::Output(name.to_owned(), services))).await;
-    let payload = asked.map_err(|_| failure(NO_ANSWER.to_owned()))??;
-    serde_json::from_str(&payload).map_err(|error| failure(error.to_string()))
+    read(&Request::Output(name.to_owned(), services))
+        .await
+        .map_err(failure)
 }
 
 /// Asks the runner for room, if the disk of `dir` has less than `bytes` free. The caller checks the outcome. Blocks.
@@ -298,8 +295,71 @@ pub(crate) fn reclaim(name: &str, dir: &Path, bytes: u64) {
 
 /// Asks the runner for the systemd properties of the service with this label.
 pub(crate) async fn show(label: &str) -> Option<Properties> {
-    let asked = timeout(READ_WAIT, ask(&Request::Show(label.to_owned()))).await;
-    serde_json::from_str(&asked.ok()?.ok()?).ok()
+    read(&Request::Show(label.to_owned())).await.ok()
+}
+
+/// Asks the runner for a package manager or an inhibitor that a reboot would interrupt.
+pub(crate) async fn activity() -> Option<Activity> {
+    match timeout(READ_WAIT, ask(&Request::Activity)).await {
+        Ok(Ok(payload)) => serde_json::from_str(&payload).ok()?,
+        // The owner may have turned the runner off, and have a program that reboots without it.
+        Ok(Err(_)) => None,
+        // An update is the likeliest reason for a machine to be this slow.
+        Err(_) => Some(Activity {
+            description: "the root runner, which has not said whether a package manager runs".to_owned(),
+            is_package_manager: true,
+        }),
+    }
+}
+
+/// The last lines of the listed units that a check is about.
+pub(crate) async fn excerpt(check: &str) -> Result<String, String> {
+    read(&Request::Excerpt(check.to_owned())).await
+}
+
+/// The machine's serial number, as its firmware has it.
+pub(crate) async fn serial() -> Result<String, String> {
+    read(&Request::Serial).await
+}
+
+/// Sends a request that changes nothing, and returns the value in the response.
+async fn read<T: serde::de::DeserializeOwned>(request: &Request) -> Result<T, String> {
+    let asked = timeout(READ_WAIT, ask(request))
+        .await
+        .map_err(|_| NO_ANSWER.to_owned())?;
+    serde_json::from_str(&asked.map_err(|error| error.message)?).map_err(|error| error.to_string())
+}
+
+/// The messages of a unit's log, as the runner sends them.
+pub(crate) struct UnitLog(BufReader<Stream>);
+
+impl UnitLog {
+    /// Errors: why the runner refuses the query.
+    pub(crate) async fn open(query: unit_log::Query) -> Result<UnitLog, String> {
+        let mut log = UnitLog(BufReader::new(send(&Request::Log(query)).await?));
+        // The first message only says that the runner has accepted the query.
+        timeout(READ_WAIT, log.next())
+            .await
+            .map_err(|_| NO_ANSWER.to_owned())??;
+        Ok(log)
+    }
+
+    /// Returns the next message with its line break, or `None` at the end of the log.
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>, String> {
+        let mut line = Vec::new();
+        let read = self.0.read_until(b'\n', &mut line).await;
+        if read.is_err() || !line.ends_with(b"\n") {
+            return Err(NO_ANSWER.to_owned());
+        }
+        let Some(result) = line.strip_prefix(b"\0") else {
+            return Ok(Some(line));
+        };
+        match serde_json::from_slice::<StoredResult>(result) {
+            Ok(result) if result.outcome == "succeeded" => Ok(None),
+            Ok(result) => Err(result.error_message),
+            Err(_) => Err(NO_ANSWER.to_owned()),
+        }
+    }
 }
 
 /// Sends a request about a bundle, and returns the payload of the response.

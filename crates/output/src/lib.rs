@@ -53,7 +53,7 @@ pub enum Format {
     Toml,
     /// Only names or ids, one per line
     Name,
-    /// Comma-separated values. Only for `palyra rollout results`
+    /// Comma-separated values. Only for `rollout results`, `node ls` and `inventory`
     Csv,
     /// An inventory for Ansible. Only for `palyra node ls`
     Ansible,

@@ -46,6 +46,8 @@ pub mod method {
     pub const REPORT_FACTS: &str = "node.report_facts";
     /// Replaces the input schemas of the node's capabilities.
     pub const REPORT_SCHEMAS: &str = "node.report_schemas";
+    /// Uploads the node's list of packages.
+    pub const REPORT_INVENTORY: &str = "node.report_inventory";
     /// Streams the journal events that concern the node.
     pub const STREAM_EVENTS: &str = "node.stream_events";
 }

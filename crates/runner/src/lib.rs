@@ -10,6 +10,8 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 #[cfg(target_os = "linux")]
+mod activity;
+#[cfg(target_os = "linux")]
 mod containers;
 #[cfg(target_os = "linux")]
 mod data;
@@ -19,6 +21,8 @@ mod guard;
 mod import;
 #[cfg(target_os = "linux")]
 pub mod ledger;
+#[cfg(target_os = "linux")]
+mod log_stream;
 #[cfg(target_os = "linux")]
 mod logs;
 #[cfg(target_os = "linux")]
@@ -39,6 +43,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use palyra_bundle::{Delivery, Installed, Manifest, Store};
+pub use palyra_capability::DEFINITIONS;
 use palyra_capability::sys::protected::{check_not_owned_by, check_owner};
 use palyra_capability::{Capability, Program, RunAs};
 use serde::{Deserialize, Serialize};
@@ -54,8 +59,6 @@ const STORE: &str = "/var/lib/palyra-runner";
 pub const UNITS: &str = "/etc/systemd/system";
 /// The file with the runner's [`Settings`].
 pub const SETTINGS: &str = "/etc/palyra/runner.toml";
-/// The agent and the runner both read the `.toml` files in this directory.
-pub const DEFINITIONS: &str = "/etc/palyra/capabilities.d";
 /// The error code of an activation that has settled any trial, and then could not start the services.
 pub const NOT_STARTED: &str = "not_started";
 /// The error code of a request about a change that the runner has undone by itself.
@@ -92,7 +95,7 @@ impl Settings {
             return Err(format!("{NO_SYSTEMD}; {WITHOUT_SYSTEMD}"));
         } else if !path.exists() {
             return Err(
-                "this machine has no root runner; to install it: sudo palyra-agent manage".to_owned(),
+                "this machine has no root runner; to install it, as root: palyra-agent manage".to_owned(),
             );
         }
         check_owner(path, "root")?;
@@ -203,7 +206,27 @@ pub enum Request {
     Confirm(String),
     /// Names a system file that is not as the bundle with this name and digest has it.
     Compare(String, String),
+    /// Returns the [`Activity`] for which a reboot or a restart should wait, or `null`.
+    Activity,
+    /// Sends the messages of [`palyra_host::unit_log`] before the result.
+    Log(palyra_host::unit_log::Query),
+    /// Returns the last lines of the listed units that the check with this name is about.
+    Excerpt(String),
+    /// Returns the machine's serial number, which only root can read.
+    Serial,
 }
+
+/// Something on the machine that a reboot or a restart would interrupt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Activity {
+    /// Its description, such as `apt-get (process 812), which holds /var/lib/dpkg/lock`.
+    pub description: String,
+    /// Whether it is a package manager, which an interruption can leave with a broken system.
+    pub is_package_manager: bool,
+}
+
+/// The file with a machine's serial number.
+pub const SERIAL_FILE: &str = "/sys/class/dmi/id/product_serial";
 
 /// Says which version of a bundle the agent runs. The runner ends its trial of any other, and starts the services.
 #[derive(Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Lets the output of a bundle's services leave the machine.
+//! Decides which logs may leave the machine, and reads the last lines of services that have failed.
 //!
 //! Invariants: that happens only for a unit that the owner lists for `logs.read`, or whose signed manifest has
 //! `share_logs`; the values of the bundle's secrets are masked before anything is cut; the log of a unit that only
@@ -6,21 +6,24 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use palyra_bundle::explain;
 use palyra_bundle::output::{self, Mask};
-use palyra_capability::standard::RESTRICTED_LOG;
+use palyra_capability::standard::{LOGS_READ, RESTRICTED_LOG};
 use palyra_capability::sys::protected::check_owner;
+use palyra_capability::text::without_colours;
 use palyra_capability::{MAX_OUTPUT, StoredResult, load_usable, standard};
 use palyra_host::systemd::call;
 use serde_json::Value;
 
 use crate::services::{bundle_of, label, unit};
-use crate::{Settings, UNITS, secrets, store};
+use crate::{Settings, UNITS, secrets, store, units_with_shared_logs};
 
 /// More lines than fit into a result.
 const LINES: &str = "200";
+/// The most units in one excerpt, so that each gets several lines.
+const EXCERPT_UNITS: usize = 4;
 
 /// The last output of these services of the running version.
 pub(super) fn last_output(settings: &Settings, bundle: &str, names: &[String]) -> Result<String, String> {
@@ -29,6 +32,7 @@ pub(super) fn last_output(settings: &Settings, bundle: &str, names: &[String]) -
     };
     let head = copy.head().map_err(|error| explain(&error))?;
     let mask = secrets::mask(bundle)?;
+    let shared = SharedUnits::read(settings);
     let mut parts = Vec::new();
     for service in head
         .manifest()
@@ -38,10 +42,13 @@ pub(super) fn last_output(settings: &Settings, bundle: &str, names: &[String]) -
     {
         let unit = unit(&label(bundle, &service.name));
         let heading = format!("-- {} of {bundle}@{}", service.name, copy.version);
-        if service.share_logs || is_listed(settings, &unit) {
-            let text = mask.apply(&read(&unit)?);
-            let printable = text.replace(|character: char| character.is_control() && character != '\n', " ");
-            parts.push(format!("{heading} --\n{printable}\n"));
+        if shared.is_closed {
+            parts.push(format!(
+                "{heading}: the owner allows only jobs of {LOGS_READ} to read its log --\n"
+            ));
+        } else if service.share_logs || shared.listed.contains(&unit) {
+            let text = printable(&mask, &read_since_written(&unit)?);
+            parts.push(format!("{heading} --\n{text}\n"));
         } else {
             parts.push(format!(
                 "{heading} has no `share_logs`; on the machine: journalctl -u {unit} --\n"
@@ -51,47 +58,153 @@ pub(super) fn last_output(settings: &Settings, bundle: &str, names: &[String]) -
     Ok(output::join(&Vec::from_iter(parts.iter().map(String::as_str))))
 }
 
-/// Whether the owner lets the cluster read the unit's log without asking.
-fn is_listed(settings: &Settings, unit: &str) -> bool {
-    let mut files = settings.files();
-    files.retain(|file| check_owner(file, "root").is_ok());
-    let (capabilities, _) = load_usable(&files);
-    let mut unasked = capabilities
-        .iter()
-        .filter(|capability| !capability.local_mediation);
-    unasked.any(|capability| {
-        standard::log_units(capability)
+/// The last lines of the listed units that a check is about: the failed ones for `units`, and otherwise the unit with
+/// the check's name.
+pub(super) fn excerpt(settings: &Settings, check: &str) -> Result<String, String> {
+    let mut units = vec![format!("{check}.service")];
+    if check == "units" {
+        let options = [
+            "list-units",
+            "--all",
+            "--state=failed,auto-restart",
+            "--plain",
+            "--no-legend",
+        ];
+        let failed = call("systemctl", &options).map_err(|error| error.message)?;
+        units = failed
+            .lines()
+            .filter_map(|line| Some(line.split_whitespace().next()?.to_owned()))
+            .collect();
+    }
+    let listed = SharedUnits::read(settings).listed;
+    // The failure of a bundle has the output of its services, with their secrets masked.
+    units.retain(|unit| listed.contains(unit) && bundle_of(unit).is_none());
+    let mut parts = Vec::new();
+    for unit in units.iter().take(EXCERPT_UNITS) {
+        let text = printable(&Mask::of([]), &last_lines(&selection(unit), 0)?);
+        parts.push(format!("-- {unit} --\n{text}\n"));
+    }
+    Ok(output::join(&Vec::from_iter(parts.iter().map(String::as_str))))
+}
+
+/// The arguments with which journalctl selects the log of a unit.
+pub(super) fn selection(unit: &str) -> Vec<String> {
+    let property = |name| {
+        let value = call("systemctl", &["show", "--value", "--property", name, "--", unit]);
+        value.ok().filter(|value| !value.is_empty())
+    };
+    // The journal does not know a unit by its aliases.
+    let mut arguments = vec![format!("--unit={}", property("Id").as_deref().unwrap_or(unit))];
+    // With the plus sign, systemd's own lines about the unit are included.
+    arguments.extend(property("LogNamespace").map(|name| format!("--namespace=+{name}")));
+    arguments
+}
+
+fn printable(mask: &Mask, text: &str) -> String {
+    // Removing colours can join the parts of a secret, or take a character from it.
+    let masked = mask.apply(&without_colours(&mask.apply(text)));
+    masked.replace(|character: char| character.is_control() && character != '\n', " ")
+}
+
+/// The units whose logs the cluster may read without asking anyone at the machine.
+pub(super) struct SharedUnits {
+    /// Those that the owner lists for `logs.read`, with and without `.service`.
+    pub(super) listed: Vec<String>,
+    /// Whether the owner's `logs.read` asks for consent, or is another program. Bundles then share nothing either.
+    is_closed: bool,
+}
+
+impl SharedUnits {
+    pub(super) fn read(settings: &Settings) -> SharedUnits {
+        let mut files = settings.files();
+        files.retain(|file| check_owner(file, "root").is_ok());
+        let (capabilities, _) = load_usable(&files);
+        let entry = capabilities
             .iter()
-            .any(|listed| listed == unit)
-    })
+            .find(|capability| capability.name == LOGS_READ);
+        let unasked = entry.filter(|capability| !capability.local_mediation);
+        let listed = unasked.map_or(&[][..], standard::log_units).to_vec();
+        SharedUnits {
+            is_closed: entry.is_some() && listed.is_empty(),
+            listed,
+        }
+    }
+
+    /// Returns the unit that a user means, who may leave out `.service`, and write a service as `BUNDLE.SERVICE`.
+    pub(super) fn find(&self, typed: &str) -> Result<String, String> {
+        if self.is_closed {
+            return Err(format!(
+                "the owner allows only jobs of {LOGS_READ}: palyra node invoke NODE {LOGS_READ}"
+            ));
+        }
+        let mut all = [self.listed.clone(), units_with_shared_logs()].concat();
+        let spellings = [format!("{typed}.service"), typed.to_owned(), unit(typed)];
+        if let Some(found) = spellings.into_iter().find(|spelling| all.contains(spelling)) {
+            return Ok(found);
+        }
+        for name in &mut all {
+            let short = name.strip_suffix(".service").unwrap_or(name);
+            *name = short.strip_prefix("palyra-app-").unwrap_or(short).to_owned();
+        }
+        all.sort();
+        all.dedup();
+        let known = if all.is_empty() {
+            "none".to_owned()
+        } else {
+            all.join(", ")
+        };
+        Err(format!(
+            "neither the owner nor a bundle shares the log of {typed}; the shared logs: {known}"
+        ))
+    }
 }
 
 /// The last lines since the unit was written. Earlier ones may have a secret that the machine no longer knows.
-fn read(unit: &str) -> Result<String, String> {
+fn read_since_written(unit: &str) -> Result<String, String> {
     let Ok(file) = Path::new(UNITS).join(unit).metadata() else {
         return Ok(String::new());
     };
     let written_us = file.mtime() * 1_000_000 + file.mtime_nsec() / 1_000;
-    let of_unit = format!("_SYSTEMD_UNIT={unit}");
+    last_lines(
+        &[format!("_SYSTEMD_UNIT={unit}")],
+        written_us.try_into().unwrap_or(0),
+    )
+}
+
+/// The last lines that journalctl selects with these arguments, from the time `since_us`.
+fn last_lines(selection: &[String], since_us: u64) -> Result<String, String> {
     // With --since, some versions of journalctl apply --lines to the oldest entries.
-    let entries = call(
-        "journalctl",
-        &[&of_unit, "--lines", LINES, "--output", "json", "--all", "--quiet"],
-    );
-    let mut lines = Vec::new();
-    for entry in entries.map_err(|error| error.message)?.lines() {
-        let Ok(entry) = serde_json::from_str::<Value>(entry) else {
-            continue;
-        };
-        let time_us = entry["__REALTIME_TIMESTAMP"]
-            .as_str()
-            .and_then(|time| time.parse().ok());
-        if time_us >= Some(written_us) {
+    let options = ["--lines", LINES, "--output", "json", "--all", "--quiet"];
+    let arguments = Vec::from_iter(selection.iter().map(String::as_str).chain(options));
+    let printed = call("journalctl", &arguments).map_err(|error| error.message)?;
+    let entries = printed
+        .lines()
+        .filter_map(Entry::parse)
+        .filter(|entry| entry.time_us >= since_us);
+    Ok(Vec::from_iter(entries.map(|entry| entry.text)).join("\n"))
+}
+
+/// One entry of the journal.
+pub(super) struct Entry {
+    pub(super) cursor: String,
+    pub(super) time_us: u64,
+    /// The message, with U+FFFD for each byte that is not UTF-8.
+    pub(super) text: String,
+}
+
+impl Entry {
+    /// Reads one line of `journalctl --output json --all`.
+    pub(super) fn parse(line: &str) -> Option<Entry> {
+        let fields: Value = serde_json::from_str(line).ok()?;
+        Some(Entry {
+            cursor: fields["__CURSOR"].as_str()?.to_owned(),
+            time_us: fields["__REALTIME_TIMESTAMP"].as_str()?.parse().ok()?,
             // Podman's monitor keeps the line break.
-            lines.extend(message(&entry["MESSAGE"]).map(|line| line.trim_end_matches('\n').to_owned()));
-        }
+            text: message(&fields["MESSAGE"])?
+                .trim_end_matches(['\n', '\r'])
+                .to_owned(),
+        })
     }
-    Ok(lines.join("\n"))
 }
 
 /// The journal gives a message that is not plain text as a list of bytes.
@@ -103,9 +216,9 @@ fn message(field: &Value) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// A job of `logs.read` for the unit of a bundle's service.
+/// A read of the log of a bundle's service.
 pub(super) struct LogRead {
-    bundle: String,
+    pub(super) bundle: String,
     /// Whether only the bundle has opened the unit.
     is_restricted: bool,
     /// The earliest time that the job may return, as journalctl takes it. Empty for the whole log.
@@ -135,9 +248,14 @@ impl LogRead {
         Ok(())
     }
 
+    /// The earliest time from which the log may leave the machine now. `None` for the whole log.
+    pub(super) fn readable_from(&self) -> Option<SystemTime> {
+        self.is_restricted.then(|| secrets::masked_since(&self.bundle))
+    }
+
     fn readable_since(&self) -> String {
-        match secrets::masked_since(&self.bundle).duration_since(UNIX_EPOCH) {
-            Ok(time) if self.is_restricted && !time.is_zero() => {
+        match self.readable_from().map(|time| time.duration_since(UNIX_EPOCH)) {
+            Some(Ok(time)) if !time.is_zero() => {
                 format!("@{}.{:06}", time.as_secs(), time.subsec_micros())
             }
             _ => String::new(),

@@ -28,8 +28,8 @@ use tokio::time::sleep;
 use super::logs::{self, LogRead};
 use super::steps::{self, Refusal};
 use super::{
-    DEFINITIONS, JOBS, Request, Run, SOCKET, Settings, copies, copy_of, guard, import, job_file, secrets,
-    services, system_files, units_with_shared_logs,
+    DEFINITIONS, JOBS, Request, Run, SERIAL_FILE, SOCKET, Settings, activity, copies, copy_of, guard, import,
+    job_file, log_stream, secrets, services, system_files, units_with_shared_logs,
 };
 
 /// The version of the runner. It is set for jobs, and for an upgraded runner, which must not choose a version again.
@@ -134,22 +134,17 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, Refusal> {
         Request::Deploy(size, delivery) => import::install(&settings, size, &delivery, &mut from)?,
         Request::Forget(name, sources) => steps::forget(&settings, &name, sources)?,
         Request::Output(name, services) => {
-            let output = serde_json::Value::from(logs::last_output(&settings, &name, &services)?);
-            return Ok(Outcome::Succeeded(output.to_string().into_bytes()));
+            return Ok(reply(&logs::last_output(&settings, &name, &services)?));
         }
-        Request::Show(label) => {
-            let properties = services::Properties::of(&services::unit(&label))?;
-            return Ok(Outcome::Succeeded(
-                serde_json::to_vec(&properties).unwrap_or_default(),
-            ));
-        }
+        Request::Excerpt(check) => return Ok(reply(&logs::excerpt(&settings, &check)?)),
+        Request::Log(query) => log_stream::serve(&settings, &query, stream).await?,
+        Request::Show(label) => return Ok(reply(&services::Properties::of(&services::unit(&label))?)),
+        Request::Activity => return Ok(reply(&activity::find())),
+        Request::Serial => return Ok(reply(&fs::read_to_string(SERIAL_FILE).unwrap_or_default())),
         Request::Rehearse(name, sources) => steps::rehearse(&name, sources.as_ref())?,
         Request::Confirm(name) => steps::confirm(&name)?,
         Request::Compare(name, digest) => {
-            let difference = system_files::difference(&copy_of(&(name, digest))?)?;
-            return Ok(Outcome::Succeeded(
-                serde_json::to_vec(&difference).unwrap_or_default(),
-            ));
+            return Ok(reply(&system_files::difference(&copy_of(&(name, digest))?)?));
         }
         Request::Reclaim(name, bytes) => steps::reclaim(&settings, &name, bytes)?,
         Request::Remove(name) => steps::remove(&settings, &name)?,
@@ -160,6 +155,10 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, Refusal> {
         }
     }
     Ok(Outcome::Succeeded(Vec::new()))
+}
+
+fn reply(value: &impl serde::Serialize) -> Outcome {
+    Outcome::Succeeded(serde_json::to_vec(value).unwrap_or_default())
 }
 
 /// Deletes old results, and returns the locked, empty file of a job. Waits for an earlier attempt of the job.
@@ -247,6 +246,12 @@ async fn execute(
         account.uid, account.gid
     );
     let switch = Vec::from_iter(switch.split(' ').filter(|_| !account.uid.is_root()));
+    if !switch.is_empty() && !PATH.split(':').any(|dir| Path::new(dir).join("setpriv").exists()) {
+        return Err(format!(
+            "a job as {} needs setpriv of util-linux, which is missing",
+            user.name
+        ));
+    }
     let version = std::env::var(VERSION).unwrap_or(env!("CARGO_PKG_VERSION").to_owned());
     let log_read = standard::log_unit(&program).and_then(|unit| LogRead::of(unit, &definition.listed_units));
     if let Some(read) = &log_read {

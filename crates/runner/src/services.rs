@@ -108,7 +108,7 @@ impl Postponement {
     }
 
     /// Takes the locks of all the services, or returns the label of one that is busy.
-    fn try_lock(&self) -> Result<Vec<File>, String> {
+    pub fn try_lock(&self) -> Result<Vec<File>, String> {
         let mut locks = Vec::new();
         for label in running(&self.prefix) {
             if let Ok(dir) = File::open(runtime().join(&label)) {

@@ -105,6 +105,7 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::nodes_label("nodes.label")]
 #[bench::nodes_report_facts("nodes.report_facts")]
 #[bench::nodes_report_schemas("nodes.report_schemas")]
+#[bench::nodes_report_inventory("nodes.report_inventory")]
 #[bench::dispatch_submit("dispatch.submit")]
 #[bench::dispatch_complete("dispatch.complete")]
 #[bench::dispatch_await_mediation("dispatch.await_mediation")]

@@ -32,6 +32,8 @@ pub(crate) const EXTRAS: &[Extra] = &[
     config::hooks::EXTRA,
     history::EXTRA,
     crate::health::EXTRA,
+    crate::failures::EXTRA,
+    crate::inventory::EXTRA,
     crate::ports::EXTRA,
     crate::bundles::hooks::EXTRA,
     crate::deployments::hooks::EXTRA,

@@ -96,6 +96,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     shares::samples(&mut all);
     kit::labels::samples(&mut all);
     kit::schemas::samples(&mut all);
+    kit::inventory::samples(&mut all);
     kit::files::samples(&mut all);
     vault::samples(&mut all);
     for extra in kit::EXTRAS {

@@ -35,7 +35,7 @@ pub(crate) fn reset(world: &mut World, by: u64) -> Applied {
 }
 
 /// Applies the first command of a new leader, `later` milliseconds after the last entry.
-fn restart(world: &mut World, later: u64, command: impl Into<Command>) {
+pub(crate) fn restart(world: &mut World, later: u64, command: impl Into<Command>) {
     world.advance(later);
     world.index += 1;
     let envelope = Envelope::new(id_at(world.at, world.index), Actor::System, command);

@@ -35,6 +35,41 @@ pub const CHECK: &str = "check.";
 /// The start of the name of a fact that says why a check is not `ok`: `cause.NAME`. Selectors cannot use it.
 pub const CAUSE: &str = "cause.";
 
+/// How many excerpts of logs a node may send in a row, for checks and bundles that have begun to fail.
+pub const EXCERPTS_OF_NODE: usize = 8;
+/// How many of those are reserved for bundles, so that a flapping check cannot take the log from a dying application.
+pub const EXCERPTS_RESERVED: usize = 2;
+/// The time after which a node may send one more excerpt.
+pub const EXCERPT_INTERVAL: u64 = crate::limits::HOUR;
+
+/// Whether a node may send an excerpt for this fact. Each excerpt adds [`EXCERPT_INTERVAL`] to `debt_ms`, which the
+/// passing time reduces.
+#[must_use]
+pub fn may_send_excerpt(fact: &str, debt_ms: u64) -> bool {
+    let reserved = if fact.starts_with(STATE) {
+        0
+    } else {
+        EXCERPTS_RESERVED
+    };
+    debt_ms.div_ceil(EXCERPT_INTERVAL) < (EXCERPTS_OF_NODE - reserved) as u64
+}
+
+/// The fact with the digest of the machine's [inventory](crate::inventory), or else with why it could not be read. It
+/// is absent unless the owner offers `packages.list`.
+pub const INVENTORY: &str = "inventory";
+/// The fact that lists the machine's MAC addresses, separated by spaces.
+pub const MAC: &str = "mac";
+
+/// The facts that only clusters from feature level 7 store. Earlier releases took `fact.NAME` with these names for a
+/// label, so on a node with such a label, a selector still means the label.
+pub const ADDED_NAMES: [&str; 4] = ["disk_size", INVENTORY, MAC, "serial"];
+
+/// The fact among [`ADDED_NAMES`] that a name in a selector means, without [`PREFIX`].
+#[must_use]
+pub fn added(key: &str) -> Option<&str> {
+    key.strip_prefix(PREFIX).filter(|name| ADDED_NAMES.contains(name))
+}
+
 /// The name of the check that a fact is about. These facts have limits of their own.
 #[must_use]
 pub fn check_of(fact: &str) -> Option<&str> {

@@ -146,6 +146,14 @@ features! {
     Drills = 7,
     /// The entry that starts a deployment's jobs journals the secrets that they take to machines.
     SecretDeliveries = 7,
+    /// Nodes report their installed packages, and the cluster keeps the history of each.
+    Inventory = 7,
+    /// The cluster keeps the past failures of each node's checks and bundles, with excerpts of their logs.
+    FailureHistory = 7,
+    /// A stream may lead to the log of a unit.
+    LogStreams = 7,
+    /// The journal rows of jobs and rollouts have the parameters that machines enforce.
+    JournalParameters = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

@@ -86,7 +86,17 @@ impl Requirement {
     /// The name of the fact that decides the requirement on a node that has no label of this name.
     fn fact_or_bundle(&self) -> Option<&str> {
         let bundle = || self.key.starts_with(facts::BUNDLE).then_some(self.key.as_str());
-        self.fact().or_else(bundle)
+        self.fact().or_else(bundle).or_else(|| facts::added(&self.key))
+    }
+
+    /// Like [`Requirement::matches`], for the value of a fact. One of a machine's MAC addresses is enough.
+    fn matches_fact(&self, name: &str, value: Option<&str>) -> bool {
+        let (facts::MAC, Some(all), Test::In(asked) | Test::NotIn(asked)) = (name, value, &self.test) else {
+            return self.matches(value);
+        };
+        let digits = |address: &str| address.replace([':', '-', '.'], "").to_ascii_lowercase();
+        let is_asked = |own: &str| asked.iter().any(|address| digits(address) == digits(own));
+        all.split(' ').any(is_asked) == matches!(self.test, Test::In(_))
     }
 
     fn is_among(&self, value: &str, values: &BTreeSet<String>) -> bool {
@@ -177,9 +187,15 @@ impl Selector {
 
     /// For each `fact.NAME` that is no fact: a selector for the nodes with such a label, and the message if none has.
     pub fn unknown_facts(&self) -> impl Iterator<Item = (Selector, String)> {
-        let unknown = self.requirements.iter().filter(|it| it.fact().is_none());
+        let unknown = self
+            .requirements
+            .iter()
+            .filter(|it| it.fact_or_bundle().is_none());
         unknown.filter_map(|it| {
-            let (fact, known) = (it.key.strip_prefix(facts::PREFIX)?, facts::NAMES.join(", "));
+            let fact = it.key.strip_prefix(facts::PREFIX)?;
+            let mut known = [&facts::NAMES[..], &facts::ADDED_NAMES].concat();
+            known.sort_unstable();
+            let known = known.join(", ");
             let requirements = vec![Requirement::new(it.key.clone(), Test::Present)];
             Some((
                 Selector { requirements },
@@ -244,7 +260,7 @@ impl Selector {
         }
         let known = std::cell::LazyCell::new(read_facts);
         self.requirements.iter().all(|asked| {
-            let holds = |fact: &str| asked.matches(known.get(fact).map(String::as_str));
+            let holds = |fact: &str| asked.matches_fact(fact, known.get(fact).map(String::as_str));
             is_of_label(&asked) || asked.fact_or_bundle().is_none_or(holds)
         })
     }

@@ -11,6 +11,7 @@ pub mod facts;
 mod feature;
 pub mod files;
 mod ids;
+pub mod inventory;
 mod isolation;
 pub mod journal;
 pub mod json;

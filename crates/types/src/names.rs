@@ -28,6 +28,8 @@ pub const PACKAGES_UPGRADE: &str = "packages.upgrade";
 pub const MACHINE_REBOOT: &str = "machine.reboot";
 /// The standard capability that reads the log of a systemd unit.
 pub const LOGS_READ: &str = "logs.read";
+/// The standard capability that lists the installed packages. A machine that offers it reports its inventory.
+pub const PACKAGES_LIST: &str = "packages.list";
 /// The first line of a result of [`LOGS_READ`] for a unit that a bundle has opened, and that the machine's owner does
 /// not list. Replicas recognise stored results by it, so it must never change.
 pub const RESTRICTED_LOG: &str = "-- this log is for operators and admins only --";

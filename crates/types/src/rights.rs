@@ -268,6 +268,8 @@ pub mod permissions {
     pub const APPROVE: Permission<'static> = Permission::of(Right::Approve);
     pub const CONFIGURE: Permission<'static> = Permission::of(Right::Configure);
     pub const ISSUE: Permission<'static> = Permission::of(Right::Issue);
+    /// For reading a unit's log in a stream. It shows what a job of `logs.read` would, and the output of services.
+    pub const LOGS: Permission<'static> = JOBS.on(crate::names::LOGS_READ).and(RESULTS);
     /// For uploads, which serve jobs, runs and bundles.
     pub const UPLOAD: Permission<'static> = JOBS.or(RUNS).or(PUSH);
     /// For withdrawing an approval: the rights that can ask for one, or decide one.

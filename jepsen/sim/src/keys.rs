@@ -19,9 +19,10 @@ use tokio::task::spawn_local;
 use crate::cluster::{Cluster, Phase};
 use crate::{chance, change, commands, connections, health, nemesis, notes, oracle, run};
 
-pub(crate) const CHECKS: [&str; 6] = [
+pub(crate) const CHECKS: [&str; 7] = [
     "connection.one-end",
     "health.listed",
+    "inventory.current",
     "key.exact-uses",
     "key.revokes-all",
     "memory.own-write",

@@ -46,6 +46,8 @@ file_systems() {
         # After an error, the kernel makes the superblock read-only and leaves the mount as it is. ext4 shows its option
         # for errors only if someone has set it.
         function expects_writes(m) {
+            # systemd seals the credentials of a unit in this way, and memory has no errors that would.
+            if (type[m] == "tmpfs" && point[m] ~ /^\/run\/credentials\//) return 0
             return !has(flags[m], "ro") || (type[m] ~ /^ext[234]$/ && has(super[m], "errors=remount-ro"))
         }
         function consider(m, are_flags_true,    key, is_locked, is_read_only) {

@@ -41,6 +41,7 @@ service_restart() { change restart "$1"; }
 logs_read() { # logs_read UNIT SINCE LINES PRIORITY
     # The journal does not know a unit by its aliases.
     unit=$(show Id "$1") || unit=$1
+    namespace=$(show LogNamespace "$1") || namespace=
     # With --since, some versions of journalctl apply --lines to the oldest entries, so this function cuts the log.
     journalctl --unit "$unit" --since "-$2" --lines 0 --quiet
     since=-$2
@@ -50,8 +51,8 @@ logs_read() { # logs_read UNIT SINCE LINES PRIORITY
         since=$PALYRA_LOGS_SINCE
     fi
     # Without --all, journalctl replaces a line that has a carriage return or is not UTF-8 with "blob data".
-    journalctl --unit "$unit" --since "$since" --priority "$4" --output short-iso --no-hostname --quiet --all |
-        tr -d '\000' | newest_lines "$3"
+    journalctl --unit "$unit" ${namespace:+"--namespace=+$namespace"} --since "$since" --priority "$4" \
+        --output short-iso --no-hostname --quiet --all | tr -d '\000' | newest_lines "$3"
 }
 
 # Copies the newest lines without their colours, up to 200 kB. The result must also fit into 512 KiB of JSON, in which a

@@ -24,7 +24,9 @@ const COLUMNS: &[Field<wire::ConnectionInfo>] = &[
     column("ID").cell(|it, _| it.id.clone()),
     text("NODE").cell(|it, _| it.node.clone()),
     column("PORT").cell(|it, _| {
-        if it.port.is_empty() {
+        if !it.unit.is_empty() {
+            format!("log {}", it.unit)
+        } else if it.port.is_empty() {
             format!("run {}", it.run_id)
         } else {
             it.port.clone()

@@ -1,8 +1,10 @@
 //! `palyra node`: the operators' commands for the fleet, and those of `palyra_agent` for this machine's agent.
 
 mod ansible;
+mod columns;
 mod connect;
 mod copy;
+mod failures;
 mod health;
 pub(crate) mod invoke;
 mod label;
@@ -35,6 +37,7 @@ pub(crate) enum Verb {
         visible_alias = "list",
         after_help = "Example:\n  palyra node ls --status online -l site=brno\n  \
                       palyra node ls --search web --status suspect,offline --sort name\n  palyra node ls -w\n  \
+                      palyra node ls --columns site,serial,mac,disk_size -o csv\n  \
                       palyra node ls -o ansible > fleet.yml"
     )]
     Ls(List),
@@ -71,7 +74,7 @@ pub(crate) enum Verb {
     /// Show the health checks that are not ok, the worst first
     #[command(
         after_help = "Example:\n  palyra node health\n  palyra node health till-1\n  \
-        palyra node health --all --check disk -l site=brno\n\n\
+        palyra node health till-1 --history\n  palyra node health --all --check disk -l site=brno\n\n\
         The state of a node that is not online is its last report, and is marked as stale."
     )]
     Health(health::List),
@@ -154,6 +157,15 @@ pub(crate) struct List {
     status: Vec<String>,
     #[command(flatten)]
     search: Search,
+    /// Show these columns after the name: facts, labels, or id, status, team and platform. Example: site,serial,os
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    columns: Vec<String>,
+}
+
+impl List {
+    fn has_columns(&self, out: Out) -> bool {
+        !self.columns.is_empty() || out.format == Format::Csv
+    }
 }
 
 /// The options of `palyra node cordon` and `uncordon`.
@@ -191,11 +203,20 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     match verb {
         Verb::Connect(it) => return connect::run(global, session, it).await,
         Verb::Proxy(it) => return proxy::run(global, session, it).await,
+        Verb::Ls(list) if list.has_columns(out) => {
+            columns::check_format(out)?;
+            let fetch = async |asked| page(client, &list, asked, true).await;
+            columns::print(
+                out,
+                &list.columns,
+                &list.search.fetch(client, &list.status, fetch).await?,
+            )?;
+        }
         Verb::Ls(list) if out.format == Format::Ansible => {
             let nodes = list
                 .search
                 .fetch(client, &list.status, async |asked| {
-                    page(client, &list, asked).await
+                    page(client, &list, asked, false).await
                 })
                 .await?;
             let settings = super::ssh::Route::default().settings_to_save(global, &session.name)?;
@@ -232,13 +253,14 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     Ok(())
 }
 
-async fn page(client: &Client, list: &List, asked: ListFields) -> Result<Part<NodeInfo>> {
+async fn page(client: &Client, list: &List, asked: ListFields, with_facts: bool) -> Result<Part<NodeInfo>> {
     let selector = list.search.filters.labels.selector();
     let request = ListNodesRequest {
         labels: selector.equalities(),
         status: asked.state,
         query: asked.query,
         page: asked.page,
+        with_facts,
         read: None,
     };
     let mut answer = client.list_nodes(request).await?;
@@ -249,7 +271,7 @@ async fn page(client: &Client, list: &List, asked: ListFields) -> Result<Part<No
 async fn ls(client: &Client, out: Out, list: &List) -> Result {
     let selector = list.search.filters.labels.selector();
     let fetch = async |client: &Client, asked: ListFields| {
-        let (nodes, page, source) = page(client, list, asked).await?;
+        let (nodes, page, source) = page(client, list, asked, false).await?;
         Ok((nodes.into_iter().map(NodeView::from).collect(), page, source))
     };
     let listed = list

@@ -52,7 +52,7 @@ pub(crate) async fn nodes(
                     ..Query::default()
                 }),
                 page: Some(page),
-                read: None,
+                ..ListNodesRequest::default()
             };
             let mut answer = client.list_nodes(request).await?;
             answer.nodes.retain(|node| is_selected(selector, node));

@@ -19,6 +19,7 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     .when(!next.is_empty());
     let rows = found.connections.iter().map(|it: &ConnectionInfo| {
         let port = match &*it.port {
+            "" if !it.unit.is_empty() => text(format!("log of {}", it.unit)),
             "" => item("runs", &it.run_id, "of a run"),
             port => link(Params::of("port", port).at("connections"), port),
         };

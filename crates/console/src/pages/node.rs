@@ -1,12 +1,14 @@
-//! The page of a single machine: its status with advice, identity, capabilities and recent activity.
+//! The page of a single machine: its status with advice, past failures, identity, capabilities and recent activity.
 
 use palyra_proto::node::v1::{
     DeviceInfo, GetDeviceResponse, GetNodeResponse, NodeInfo, WatchRevocationResponse,
 };
 use palyra_types::facts::{CAUSE, CHECK, Health};
+use palyra_types::names::LOGS_READ;
 
 use super::{jobs, journal, labels, nodes};
 use crate::actions::table as action;
+use crate::charts::Bar;
 use crate::params::Params;
 use crate::view::{
     Body, Note, Page, Section, Span, actor, because, mono, quiet, row, state, strong, text, time, tone,
@@ -41,6 +43,9 @@ pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
         } else {
             &device.status
         }),
+        standard_job(visit, &node, LOGS_READ, "Read a log").when(trusted),
+        standard_job(visit, &node, "service.restart", "Restart a service").when(trusted),
+        standard_job(visit, &node, "machine.reboot", "Reboot").when(trusted),
         cordon.button(visit, id).when(trusted && registered),
         action::LABEL.button(visit, id).when(trusted),
         action::RENAME.button(visit, id).when(trusted),
@@ -55,6 +60,9 @@ pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
     } else {
         revocation(visit, &device).await?
     }];
+    if registered {
+        sections.extend(super::failures::of_node(visit, id).await?);
+    }
     sections.extend([facts(visit, &device, &node), certificates(&device)]);
     sections.extend([labels::of_machine(&device, &node), labels::facts_of(&node)]);
     sections.extend(super::bundles::of_node(&node));
@@ -245,6 +253,8 @@ fn facts(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section {
             "Traffic",
             reported([text(traffic), quiet("since the agent's start")]),
         ),
+        ("Memory", in_use(link.memory_percent, "")),
+        ("Disk", in_use(link.disk_percent, "of /var")),
         ("Slots", vec![text(slots).when(node.max_concurrency > 0)]),
         ("Agent", vec![text(&node.agent_version), quiet(&node.platform)]),
         ("Paired", vec![time(device.paired_at_ms)]),
@@ -257,6 +267,19 @@ fn facts(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section {
     Section::facts("Machine", facts)
         .command(&format!("palyra node describe {}", device.id))
         .half()
+}
+
+/// A bar for a percentage of the last heartbeat. Nothing if the node has reported none.
+fn in_use(percent: u32, of: &str) -> Vec<Span> {
+    if percent == 0 {
+        return Vec::new();
+    }
+    let words = format!("{percent}% in use");
+    vec![
+        Span::Bar(Bar::filled(percent.into(), 100, &words)),
+        text(words),
+        quiet(of),
+    ]
 }
 
 fn certificates(device: &DeviceInfo) -> Section {
@@ -273,13 +296,24 @@ fn certificates(device: &DeviceInfo) -> Section {
     .half()
 }
 
+/// The button that opens the form for a job on the node.
+fn invoke(visit: &Visit<'_>, node: &NodeInfo, capability: &str) -> Span {
+    let given = Params::of("device_id", &node.device_id).and("capability", capability);
+    action::INVOKE
+        .button_with(visit, &given)
+        .off_if(node.cordon.is_some(), "the node is cordoned")
+        .off_if(node.status == "gone", "the node is gone")
+}
+
+/// The button for a standard capability, if the node offers it.
+fn standard_job(visit: &Visit<'_>, node: &NodeInfo, capability: &str, label: &str) -> Span {
+    let is_offered = node.capabilities.iter().any(|offered| offered.name == capability);
+    invoke(visit, node, capability).labelled(label).when(is_offered)
+}
+
 fn capabilities(visit: &Visit<'_>, node: &NodeInfo) -> Section {
     let rows = node.capabilities.iter().map(|one| {
-        let given = Params::of("device_id", &node.device_id).and("capability", &one.name);
-        let run = action::INVOKE
-            .button_with(visit, &given)
-            .off_if(node.cordon.is_some(), "the node is cordoned")
-            .off_if(node.status == "gone", "the node is gone");
+        let run = invoke(visit, node, &one.name);
         row![one.name; [strong(&one.name)], [quiet(&one.description)], [text(&one.effect)], [run]]
     });
     Section::table(

@@ -116,6 +116,8 @@ impl Link {
             round_trip_ms: self.usage.round_trip_ms,
             sent_bytes: self.usage.sent_bytes,
             received_bytes: self.usage.received_bytes,
+            memory_percent: self.usage.memory_percent.min(100),
+            disk_percent: self.usage.disk_percent.min(100),
         }
     }
 }

@@ -15,6 +15,7 @@ mod records;
 mod relay;
 mod run_port;
 mod target;
+mod unit_log;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -121,6 +122,7 @@ impl Control {
             device_id: watch.route.device_id,
             run_id: watch.route.run_id,
             port: watch.route.port().unwrap_or_default().to_owned(),
+            unit: watch.route.unit().unwrap_or_default().to_owned(),
             has_record: watch.route.port().is_some() || self.replica().has(Feature::Ports),
         };
         let command = Command::from(OpenStream {

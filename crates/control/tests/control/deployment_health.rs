@@ -289,6 +289,7 @@ async fn previews_mention_the_data_and_a_deployed_service() {
 
 fn report_in(scene: &mut Scene, state: &str) {
     let command = nodes::ReportFacts {
+        excerpts: Default::default(),
         device_id: scene.world.id("till"),
         values: facts("1", state),
     };

@@ -20,6 +20,7 @@ mod events;
 mod formats;
 mod hands;
 mod hostile;
+mod inventory;
 mod journal;
 #[allow(clippy::disallowed_types)]
 #[path = "../../../state/tests/kit/mod.rs"]
@@ -34,6 +35,7 @@ mod models_support;
 mod names;
 mod operators;
 mod pairing;
+mod patching;
 mod policy;
 mod recall;
 mod redaction;

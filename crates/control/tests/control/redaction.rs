@@ -157,6 +157,7 @@ async fn every_marked_field_of_every_response_is_hidden_from_viewers_only() {
     for place in [
         "ApprovalService/Wait approval.(rule)",
         "BackupService/GetBackups status.schedule.s3_access_key",
+        "CheckService/ListFailures failures.log",
         "CheckService/ListSilences silences.selector",
         "ClusterService/Status replicas.peer_addr",
         "ConnectionService/ListConnections connections.source",

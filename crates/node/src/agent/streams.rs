@@ -9,22 +9,29 @@ use std::time::Duration;
 use palyra_capability::{self as capability, Capability};
 use palyra_client::{ByteStream, stream};
 use palyra_host::error::{Error, Kind, Result};
-use palyra_proto::stream::v1::Dial;
+use palyra_host::unit_log::{Message, Query};
 use palyra_proto::stream::v1::target::Kind as Wanted;
+use palyra_proto::stream::v1::{Dial, UnitLog};
 use palyra_worker::port::Port;
 use rustls::ClientConfig;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::agent::Agent;
 use crate::jobs::executor::Executor;
+use crate::runner_client;
 
 /// How long a listed port may take to accept a connection. The replica waits at least 5 s for the node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of streams to listed ports. Each takes two file descriptors and up to 0.3 MiB. One
 /// operator can open 64 through each replica.
 const STREAMS_MAX: usize = 256;
+
+/// Limits the streams to logs. Each keeps a root runner, and those must stay available for jobs.
+static LOG_STREAMS: Semaphore = Semaphore::const_new(LOG_STREAMS_MAX);
+const LOG_STREAMS_MAX: usize = 16;
 
 type Listed = watch::Receiver<Vec<capability::Port>>;
 
@@ -34,6 +41,8 @@ enum Target {
     Port(Port),
     /// A port that the owner has listed, with the list.
     Listed(capability::Port, Listed),
+    /// The log of a unit, if the root runner finds that it is shared.
+    Log(Query, SemaphorePermit<'static>),
 }
 
 /// A replica at which an operator is waiting.
@@ -57,6 +66,7 @@ pub(crate) fn serve(agent: &Agent, dial: Dial) {
         let served = match target {
             Ok(Target::Port(port)) => to_port(&port, &waiting).await,
             Ok(Target::Listed(port, listed)) => to_listed(&port, listed, &waiting).await,
+            Ok(Target::Log(query, _permit)) => to_log(query, &waiting).await,
             Err(error) => waiting.refuse(&error).await,
         };
         if let Err(error) = served {
@@ -71,6 +81,7 @@ fn find(agent: &Agent, dial: &Dial) -> Result<Target> {
     match (wanted, &agent.manager) {
         (Some(Wanted::Run(run)), Some(manager)) => manager.port(&run.lease_id, run.fence).map(Target::Port),
         (Some(Wanted::Node(port)), _) => find_listed(&agent.jobs.executor, &port.name),
+        (Some(Wanted::Log(log)), _) => find_log(log),
         _ => {
             let message = "the node's agent does not serve this kind of stream";
             Err(Error::new(Kind::Unsupported, "N1105", message, ""))
@@ -146,6 +157,66 @@ async fn to_listed(port: &capability::Port, mut listed: Listed, waiting: &Waitin
         Some(why) => tracing::info!(stream, "a connection to the port {name} has ended: {why}"),
         None => drop(socket2::SockRef::from(&local).set_linger(None)),
     }
+    Ok(())
+}
+
+fn find_log(log: &UnitLog) -> Result<Target> {
+    let permit = LOG_STREAMS.try_acquire().map_err(|_| {
+        let message = format!("the machine has {LOG_STREAMS_MAX} readers of its logs, which is the limit");
+        Error::new(Kind::Precondition, "N1332", message, "")
+    })?;
+    let query = Query {
+        unit: log.unit.clone(),
+        since_ms: log.since_ms,
+        until_ms: log.until_ms,
+        grep: log.grep.clone(),
+        lines: log.lines,
+        follow: log.follow,
+        after: log.after.clone(),
+    };
+    Ok(Target::Log(query, permit))
+}
+
+async fn to_log(query: Query, waiting: &Waiting) -> Result<()> {
+    let unit = query.unit.clone();
+    let mut log = match runner_client::UnitLog::open(query).await {
+        Ok(log) => log,
+        // The runner stops at a shutdown, and may be slow at a boot. The reader replaces a stream that ends early.
+        Err(cause) if cause == runner_client::NO_ANSWER => return waiting.accept().await.map(drop),
+        Err(cause) => {
+            return waiting
+                .refuse(&Error::new(Kind::Precondition, "N1333", cause, ""))
+                .await;
+        }
+    };
+    let operator = waiting.accept().await?;
+    tracing::info!(
+        stream = operator.id(),
+        "opened the log of {}",
+        unit.escape_debug()
+    );
+    let (mut from_operator, mut to_operator) = tokio::io::split(operator);
+    let copy = async {
+        loop {
+            match log.next().await {
+                Ok(Some(message)) => to_operator.write_all(&message).await?,
+                Ok(None) => return Ok(()),
+                Err(cause) if cause == runner_client::NO_ANSWER => return Ok(()),
+                Err(cause) => {
+                    return to_operator
+                        .write_all(Message::Failed { cause }.to_line().as_bytes())
+                        .await;
+                }
+            }
+            to_operator.flush().await?;
+        }
+    };
+    // The operator sends nothing, so the read ends when the operator has left. An error is an ordinary reset.
+    tokio::select! {
+        _ = copy => {}
+        _ = from_operator.read_u8() => {}
+    }
+    drop(to_operator.shutdown().await);
     Ok(())
 }
 

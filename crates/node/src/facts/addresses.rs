@@ -17,6 +17,11 @@ const VIRTUAL: [&str; 14] = [
 /// An interface's name and one of its addresses.
 pub(super) type Assigned = (String, IpAddr);
 
+/// Whether a container runtime or a hypervisor has created the interface.
+pub(super) fn is_virtual(interface: &str) -> bool {
+    VIRTUAL.iter().any(|start| interface.starts_with(start))
+}
+
 /// Parses a line of `/proc/net/if_inet6`. Returns `None` unless the address is stable and has global scope.
 fn ipv6(line: &str) -> Option<Assigned> {
     let fields: Vec<&str> = line.split_whitespace().collect();
@@ -32,7 +37,7 @@ fn ipv6(line: &str) -> Option<Assigned> {
 pub(super) fn stable(ipv4: Vec<Assigned>, if_inet6: &str) -> String {
     let identifies = |(interface, address): &Assigned| {
         let is_link_local = matches!(address, IpAddr::V4(address) if address.is_link_local());
-        !address.is_loopback() && !is_link_local && !VIRTUAL.iter().any(|start| interface.starts_with(start))
+        !address.is_loopback() && !is_link_local && !is_virtual(interface)
     };
     let all = ipv4.into_iter().chain(if_inet6.lines().filter_map(ipv6));
     let sorted: BTreeSet<IpAddr> = all.filter(identifies).map(|(_, address)| address).collect();

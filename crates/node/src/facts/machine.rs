@@ -6,9 +6,9 @@
 use std::io::Read as _;
 use std::path::Path;
 
-use palyra_types::facts::ADDRESS;
+use palyra_types::facts::{ADDRESS, MAC};
 
-use super::{Facts, addresses};
+use super::{Facts, addresses, hardware};
 use crate::base::sys;
 
 /// The maximum length of a value other than the addresses, in bytes.
@@ -33,7 +33,10 @@ const HYPERVISORS: [(&str, &str); 8] = [
 /// Reads the facts of the running system.
 pub(crate) fn read() -> Facts {
     let Some(mut found) = sys::facts() else {
-        return read_from(Path::new("/"), sys::ipv4());
+        let root = Path::new("/");
+        let mut facts = read_from(root, sys::ipv4());
+        facts.extend(hardware::macs(root, &sys::link_addresses()).map(|macs| (MAC.to_owned(), macs)));
+        return facts;
     };
     let hardware = found
         .iter()
@@ -82,6 +85,8 @@ pub(super) fn read_from(root: &Path, ipv4: Vec<addresses::Assigned>) -> Facts {
         ("vendor", Some(vendor)),
         ("product", Some(product)),
         ("virtualization", virtualization),
+        ("serial", hardware::serial(root)),
+        ("disk_size", hardware::disk_kib(root).map(rounded)),
     ];
     finish(found.into(), addresses::stable(ipv4, &text("proc/net/if_inet6")))
 }
@@ -94,7 +99,7 @@ fn finish(found: sys::Found, addresses: String) -> Facts {
     facts
 }
 
-fn text_of(path: &Path) -> Option<String> {
+pub(super) fn text_of(path: &Path) -> Option<String> {
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path).ok()?;
     file.take(FILE_MAX).read_to_end(&mut bytes).ok()?;
@@ -103,7 +108,7 @@ fn text_of(path: &Path) -> Option<String> {
 }
 
 /// Replaces each run of white space and control characters with one space, and shortens the text to [`VALUE_MAX`].
-fn clean(text: &str) -> String {
+pub(super) fn clean(text: &str) -> String {
     let words = text.split(|c: char| c.is_whitespace() || c.is_control());
     let mut line = Vec::from_iter(words.filter(|word| !word.is_empty())).join(" ");
     while line.len() > VALUE_MAX || line.ends_with(' ') {

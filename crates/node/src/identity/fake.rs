@@ -363,6 +363,13 @@ impl NodeService for Fake {
         Err(Status::unimplemented("not here"))
     }
 
+    async fn report_inventory(
+        &self,
+        _: Request<wire::ReportInventoryRequest>,
+    ) -> std::result::Result<Response<wire::ReportInventoryResponse>, Status> {
+        Err(Status::unimplemented("not here"))
+    }
+
     async fn report_schemas(
         &self,
         _: Request<wire::ReportSchemasRequest>,

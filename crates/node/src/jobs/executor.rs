@@ -17,6 +17,8 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
+use super::disruption::Disruption;
+
 use crate::base::status::AgentStatus;
 use crate::base::task::{Event, Task, not_begun};
 use crate::bundles::{self};
@@ -240,8 +242,8 @@ impl Executor {
         };
         let (id, attempt, effect) = (task.id.clone(), task.attempt, effect_of(task, &slot.capability));
         let (definition, mut held) = (Arc::clone(&slot.capability), JoinSet::new());
-        if definition.reboots
-            && let Err(outcome) = Box::pin(self.prepare_reboot(task, stop, &mut held)).await
+        if let Some(disruption) = Disruption::of(&self.data, &definition, &task.payload)
+            && let Err(outcome) = Box::pin(self.prepare(task, &definition, disruption, stop, &mut held)).await
         {
             return outcome;
         }
@@ -273,29 +275,30 @@ impl Executor {
         }
     }
 
-    /// Waits for the applications that postpone a reboot, and checks that the agent can start after it. A task in
-    /// `held` keeps their locks for the time that a reboot takes to begin.
-    async fn prepare_reboot(
+    /// Waits for what postpones a reboot or a restart, and checks that the agent can start after a reboot. A task in
+    /// `held` keeps the applications' locks for the time that a reboot takes to begin.
+    async fn prepare(
         &self,
         task: &Task,
+        capability: &Capability,
+        disruption: Disruption,
         stop: &mut watch::Receiver<Option<Stop>>,
         held: &mut JoinSet<()>,
     ) -> Result<(), Outcome> {
-        let postponement = bundles::services::postponement(&self.data, None);
         let report = |message: &str| task.output.write(format!("::progress 0 {message}\n").as_bytes());
         let locks = tokio::select! {
             biased;
-            locks = postponement.wait(report) => locks,
             reason = stopped(stop) => return Err(not_begun(reason)),
-            () = sleep_until(task.deadline) => {
-                return Err(Outcome::rejected("postponed", "a service held its lock until the job's deadline"));
-            }
+            locks = disruption.wait(task.deadline, report) => locks?,
         };
         held.spawn(async move {
             tokio::time::sleep(MAX_GRACE).await;
             drop(locks);
         });
-        self.machine.reloads.check_next_start().await
+        if capability.reboots {
+            self.machine.reloads.check_next_start().await?;
+        }
+        Ok(())
     }
 
     /// Asks the local user, and shows them `payload` as the job's input. Returns `None` if they allow the job.

@@ -371,6 +371,9 @@ impl Reloader {
         let mut facts = std::collections::BTreeMap::from_iter(crate::facts::unavailable(&unavailable));
         facts.extend(crate::agent::streams::list_ports(&self.executor, &mut own));
         machine.facts.set(crate::facts::Group::Other, facts);
+        machine
+            .facts
+            .set_inventory(own.iter().any(palyra_capability::standard::shares_packages));
         *self
             .executor
             .programs

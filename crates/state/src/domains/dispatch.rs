@@ -294,6 +294,9 @@ pub struct Submit {
     /// The rollouts that would undo this job, and must not reach the node after it. Needs feature level 6.
     #[prost(message, repeated, tag = "11")]
     pub supersedes: Vec<crate::rollouts::Overlap>,
+    /// The values in the input that the machine enforces, for the journal. Needs feature level 7.
+    #[prost(string, tag = "12")]
+    pub parameters: String,
 }
 
 /// The outcome of a dispatch, as reported by its node.

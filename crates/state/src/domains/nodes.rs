@@ -30,6 +30,7 @@ use std::collections::BTreeMap;
 
 pub use crate::commands::nodes::{Action, Command};
 use crate::ids::Id;
+pub use crate::inventory::ReportInventory;
 use crate::read::Read;
 pub use crate::schemas::ReportSchemas;
 use crate::tables;

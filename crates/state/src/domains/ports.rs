@@ -58,7 +58,7 @@ refusals! {
         "ask one of them to run `palyra connection close {1}`";
 }
 
-/// An open byte stream, to a port of a node or of a run.
+/// An open byte stream, to a port of a node or of a run, or to the log of a unit.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Connection {
     /// The stream, its replica, and the operator's address.
@@ -76,7 +76,7 @@ pub struct Connection {
     /// Whether its owner has lost the role or the credential with which it was opened.
     #[prost(bool, tag = "5")]
     pub is_revoked: bool,
-    /// The team that the node had when a connection to its port was opened.
+    /// The team that the node had when a connection to its port or log was opened.
     #[prost(string, tag = "6")]
     pub team: String,
 }
@@ -220,7 +220,7 @@ pub(crate) fn open(txn: &mut Txn<'_>, opened: &OpenStream) -> Result<Option<Id>,
             opened: opened.clone(),
             owner: principal(txn, txn.actor)?,
             at: txn.now,
-            team: if port.is_empty() {
+            team: if port.is_empty() && opened.stream.unit.is_empty() {
                 String::new()
             } else {
                 teams::of_device(txn, *device_id)
@@ -296,11 +296,12 @@ fn abandon(txn: &mut Txn<'_>, ids: &[Id], reason: &str) -> u32 {
 }
 
 fn emit(txn: &mut Txn<'_>, action: &'static str, it: Connection, reason: &str) {
-    let [device, run, port] = it.opened.stream.details();
+    let [device, run, port, unit] = it.opened.stream.details();
     let detail = [
         device,
         run,
         port,
+        unit,
         ("operator", it.owner.operator),
         ("reason", reason.to_owned()),
     ];
@@ -310,6 +311,18 @@ fn emit(txn: &mut Txn<'_>, action: &'static str, it: Connection, reason: &str) {
 /// The feature level that the fields for ports need in the commands of other domains.
 pub(crate) fn field_level(command: &crate::Command) -> u32 {
     use crate::Command::{Access, Approvals, Journal};
+    let stream = match command {
+        Journal(journal::Command {
+            action: Some(journal::Action::OpenStream(open)),
+        }) => Some(&open.stream),
+        Journal(journal::Command {
+            action: Some(journal::Action::CloseStream(close)),
+        }) => Some(&close.stream),
+        _ => None,
+    };
+    if stream.is_some_and(|stream| !stream.unit.is_empty()) {
+        return Feature::LogStreams.level();
+    }
     let is_new = |it: &Stream| it.has_record || !it.port.is_empty();
     Feature::Ports.level_if(match command {
         Access(access::Command {
@@ -318,13 +331,7 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
         Approvals(approvals::Command {
             action: Some(approvals::Action::SetPolicy(it)),
         }) => it.policy.connections.is_some(),
-        Journal(journal::Command {
-            action: Some(journal::Action::OpenStream(it)),
-        }) => is_new(&it.stream),
-        Journal(journal::Command {
-            action: Some(journal::Action::CloseStream(it)),
-        }) => is_new(&it.stream),
-        _ => false,
+        _ => stream.is_some_and(is_new),
     })
 }
 

@@ -133,6 +133,7 @@ impl Command {
             backup::field_level(self),
             crate::cluster::field_level(self),
             crate::dispatch::field_level(self),
+            crate::failures::field_level(self),
             crate::files::field_level(self),
             crate::rollouts::field_level(self),
             crate::bundles::field_level(self),

@@ -6,8 +6,8 @@
 
 use palyra_types::rights::areas::{self, ACCESS, BACKUPS, CLUSTER, POLICIES, RECEIVERS, SECRETS};
 use palyra_types::rights::permissions::{
-    APPLY, APPROVE, CONFIGURE, CONNECT, DEPLOY, DEVICES, ISSUE, JOBS, LABEL, MAINTAIN, MEMORY, MODELS, OWN,
-    PUSH, RESULTS, RUNS, SCHEDULE, UPLOAD, WITHDRAW,
+    APPLY, APPROVE, CONFIGURE, CONNECT, DEPLOY, DEVICES, ISSUE, JOBS, LABEL, LOGS, MAINTAIN, MEMORY, MODELS,
+    OWN, PUSH, RESULTS, RUNS, SCHEDULE, UPLOAD, WITHDRAW,
 };
 
 use crate::access::Role;
@@ -253,6 +253,7 @@ commands! {
         20 Label(_) "nodes.label" 5 Always, Need::Right(LABEL), NO_ENUMS;
         21 ReportFacts(command) "nodes.report_facts" 5 Never, Need::Node(command.device_id), NO_ENUMS;
         22 ReportSchemas(command) "nodes.report_schemas" 5 Never, Need::Node(command.device_id), NO_ENUMS;
+        23 ReportInventory(command) "nodes.report_inventory" 7 Never, Need::Node(command.device_id), NO_ENUMS;
     }
     15 Dispatch dispatch {
         1 Submit(command) "dispatch.submit" 3 Always, Need::Right(JOBS),
@@ -392,7 +393,8 @@ commands! {
         2 Trim(_) "journal.trim" 5 Never, Need::Replica, NO_ENUMS;
         3 RecordDenials(_) "journal.record_denials" 5 Never, Need::Replica, NO_ENUMS;
         // Not deduplicated, because the stream's id identifies a repeated row.
-        4 OpenStream(_) "journal.open_stream" 5 Never, Need::Right(CONNECT.or(RUNS)), NO_ENUMS;
+        4 OpenStream(command) "journal.open_stream" 5 Never,
+            Need::Right(if command.stream.unit.is_empty() { CONNECT.or(RUNS) } else { LOGS }), NO_ENUMS;
         5 CloseStream(_) "journal.close_stream" 5 Never, Need::Replica, NO_ENUMS;
     }
     28 Rollouts rollouts {

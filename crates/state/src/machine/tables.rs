@@ -311,10 +311,24 @@ tables! {
     0xB1 ORIGINS_OF "origins_of": Present;
     /// The highest serial that a receiver has had.
     0xB2 RECEIVER_LAST_SERIAL "receiver_last_serial": u64;
+    /// The distinct systems that nodes have reported, by the digest of their inventory.
+    0xB3 SYSTEMS "systems": crate::inventory::System;
+    /// The compressed inventory of each system, by its digest.
+    0xB4 SYSTEM_LISTS "system_lists": Blob;
+    /// The stored systems that no node has now, by (the time since when, digest).
+    0xB5 SYSTEMS_UNUSED "systems_unused": Present;
+    /// The counters of [`SYSTEM_LISTS`].
+    0xB6 SYSTEM_TOTALS "system_totals": crate::inventory::Totals;
+    /// The systems that each node has had, by device id.
+    0xB7 INVENTORY_HISTORIES "inventory_histories": crate::inventory::History;
     /// The run that an approval is about, by approval id.
     0xB8 APPROVAL_RUNS "approval_runs": runs::StartRun;
     /// The sizes of the large runs in [`APPROVAL_RUNS`], by (requester, approval id).
     0xB9 APPROVAL_RUNS_LARGE "approval_runs_large": approvals::RunSize;
+    /// The present and past failures of each node's checks and bundles, by device id.
+    0xBA FAILURES "failures": crate::failures::History;
+    /// The last lines of the logs of failures, by serial number.
+    0xBB EXCERPTS "excerpts": String;
     /// The journal's retention settings.
     0xBC JOURNAL_RETENTION "journal_retention": journal::Retention;
     /// The ledger of each class of journal rows, by the number of the class.
@@ -323,6 +337,8 @@ tables! {
     0xBE OWNED "owned": crate::ownership::Owned;
     /// The number of rows in [`OWNED`].
     0xBF OWNED_TOTAL "owned_total": u64;
+    /// The counters of [`EXCERPTS`].
+    0xC0 EXCERPT_TOTALS "excerpt_totals": crate::failures::Totals;
     /// The samples of the day of history, by period modulo the number of periods.
     0xC2 HISTORY "history": crate::history::Sample;
     /// The amount of each pool that each operator holds, by (pool, operator).

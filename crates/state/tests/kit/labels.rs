@@ -27,6 +27,7 @@ pub fn label(device_id: Id, changes: &str) -> Label {
 
 pub fn report(device_id: Id, facts: &str) -> ReportFacts {
     ReportFacts {
+        excerpts: Default::default(),
         device_id,
         values: map(facts),
     }

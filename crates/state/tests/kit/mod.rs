@@ -18,6 +18,7 @@ pub mod commands;
 pub mod egress;
 mod extras;
 pub mod files;
+pub mod inventory;
 pub mod journal;
 pub mod labels;
 pub mod large;

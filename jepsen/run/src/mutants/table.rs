@@ -9,6 +9,7 @@ mod bundles;
 mod deployments;
 mod disasters;
 mod egress;
+mod processes;
 mod rights;
 mod slow_faults;
 mod teams;
@@ -150,7 +151,7 @@ const fn real(
 pub fn mutants() -> impl Iterator<Item = Mutant> {
     let all = DESIGNED.iter().chain(OWN).chain(deployments::DEPLOYMENTS);
     all.chain(disasters::DISASTERS)
-        .chain(REAL)
+        .chain(processes::REAL)
         .chain(
             [
                 slow_faults::SLOW_FAULTS,
@@ -478,6 +479,11 @@ const OWN: &[Mutant] = &[
         "A node stays in the list of unhealthy nodes after its checks have recovered",
         &["health.listed"],
     ),
+    key(
+        ("K4", "known-system-not-recorded"),
+        "A node's history misses its change to a system whose list the cluster has",
+        &["inventory.current"],
+    ),
     notify(
         ("W1", "acknowledged-before-sent"),
         "The leader removes a message from the outbox before the receiver has accepted it",
@@ -553,45 +559,6 @@ const OWN: &[Mutant] = &[
             &["replica.same-state"],
         )
     },
-];
-
-const REAL: &[Mutant] = &[
-    real(
-        ("R1", "local-reads"),
-        "Whoever believes that it leads answers reads alone",
-        ("registry", "partition:peers-only"),
-        &["registry.linearizable"],
-    ),
-    real(
-        ("R2", "revoked-let-in"),
-        "Whoever is revoked is let in",
-        ("revocation", "kill"),
-        &["revocation.answer-true", "revocation.bounded"],
-    ),
-    real(
-        ("R3", "stale-serves-on"),
-        "What a replica knew once is good for ever",
-        ("revocation", "isolate-until-snapshot"),
-        &["revocation.fail-closed", "revocation.bounded"],
-    ),
-    real(
-        ("R4", "fence-ignored"),
-        "Whoever held a run once may still speak for it",
-        ("lease", "pause"),
-        &["lease.fenced-control", "lease.one-result"],
-    ),
-    real(
-        ("R5", "resume-off-by-one"),
-        "A follower of the journal goes on too late after it moved",
-        ("watch", "reset"),
-        &["watch.gapless", "watch.bookmarks"],
-    ),
-    real(
-        ("R6", "given-again"),
-        "What a node was given is given again when it comes back",
-        ("dispatch", "reset"),
-        &["dispatch.delivered-once"],
-    ),
 ];
 
 #[cfg(test)]

@@ -179,7 +179,7 @@ mod tests {
     fn every_noun_that_lists_has_describe_and_rm() {
         // Their rows show everything, or their objects only expire or are never removed.
         let without_describe = ["cluster join-token", "node mediation", "team"];
-        let without_rm = ["backup", "ca", "journal", "node mediation", "team"];
+        let without_rm = ["backup", "ca", "inventory", "journal", "node mediation", "team"];
         let (root, mut count) = (tree(), 0);
         for (path, _) in all_leaves()
             .iter()

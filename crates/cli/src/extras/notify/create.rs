@@ -31,7 +31,8 @@ Events:
   cluster.alive.
   The end of a reported problem, such as node.online, is sent too.
   On request: deployment.failing, cluster.degraded, job.failed and rollout.finished.
-  A pattern such as 'node.*' or '*' selects several.";
+  patching.summary replaces the events of routine updates and reboots with one message a day.
+  A pattern such as 'node.*' or '*' selects several, and `default` stands for the default events.";
 
 /// The options of `palyra notify create`.
 #[derive(Debug, Args)]

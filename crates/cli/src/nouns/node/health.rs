@@ -60,6 +60,9 @@ pub(crate) struct List {
     /// Include the checks that are ok
     #[arg(long)]
     all: bool,
+    /// Show the node's past and present failures of checks and bundles, with the last lines of their logs
+    #[arg(long, requires = "node", conflicts_with_all = ["all", "labels"])]
+    history: bool,
 }
 
 /// A check on some nodes.
@@ -140,6 +143,9 @@ async fn note_absent(client: &Client, selector: String) -> Result {
 
 /// Prints the checks, the worst first.
 pub(super) async fn list(client: &Client, out: Out, list: List) -> Result {
+    if let Some(node) = list.node.as_ref().filter(|_| list.history) {
+        return super::failures::list(client, out, node, list.check.unwrap_or_default()).await;
+    }
     require(client).await?;
     let request = wire::ListChecksRequest {
         all: list.all || list.node.is_some(),
@@ -162,7 +168,7 @@ pub(super) async fn list(client: &Client, out: Out, list: List) -> Result {
                 .is_empty()
             {
                 true => {
-                    "no selected node reports such a check; on a machine: sudo palyra-agent manage --units none"
+                    "no selected node reports such a check; on a machine, as root: palyra-agent manage --units none"
                 }
                 false => "every check was ok at its node's last report; to list them, add --all",
             },

@@ -94,6 +94,21 @@ impl Start {
 }
 
 impl RolloutArgs {
+    /// The selector and the named nodes that the user has given.
+    pub(crate) fn targets(&self) -> (String, &[String]) {
+        (selector(&self.labels), &self.node)
+    }
+
+    /// These options for exactly the given nodes.
+    pub(crate) fn only_on(self, nodes: Vec<String>) -> RolloutArgs {
+        RolloutArgs {
+            labels: Vec::new(),
+            all: false,
+            node: nodes,
+            ..self
+        }
+    }
+
     /// Previews, confirms, starts and follows a rollout. `work` has the capability, the input, and the timeout that
     /// applies without `--timeout`.
     pub(crate) async fn start(self, global: &Global, client: &Client, work: RolloutSpec) -> Result {

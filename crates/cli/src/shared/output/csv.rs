@@ -38,6 +38,12 @@ pub(crate) fn line<T: AsRef<str>>(cells: &[T]) -> String {
     cells.join(",") + "\n"
 }
 
+/// A header and these rows, with every cell kept [`verbatim`].
+pub(crate) fn table<T: AsRef<str>>(header: &[T], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let record = |row: Vec<String>| line(&Vec::from_iter(row.iter().map(|text| verbatim(text))));
+    line(header) + &String::from_iter(rows.into_iter().map(record))
+}
+
 fn cell(text: &str) -> String {
     let mut text = harmless_with_tabs(&text.replace("\r\n", "\n"));
     // Spreadsheets may skip leading white space. An apostrophe marks the cell as text.

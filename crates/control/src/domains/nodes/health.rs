@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 
 use palyra_proto::check::v1 as wire;
 use palyra_proto::common::v1::PageInfo;
-use palyra_state::facts::{CHECK, Health, PREFIX};
+use palyra_state::facts::{CHECK, Health, PREFIX, STATE};
 use palyra_state::health::{self, Scope, Silence, SilenceRecord, Unsilence};
 use palyra_state::labels::Selector;
 use palyra_state::nodes::{self, NodeStatus};
-use palyra_state::{Feature, Id, Read, cluster, tables};
+use palyra_state::{Feature, Id, Read, cluster, failures, tables};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -107,6 +107,22 @@ pub(crate) fn is_ok(it: &wire::CheckInfo) -> bool {
     it.state == Health::Ok.as_str()
 }
 
+fn failure_info(view: &dyn Read, failure: failures::Failure) -> wire::FailureInfo {
+    let (kind, name) = match failure.fact.strip_prefix(STATE) {
+        Some(bundle) => ("bundle", bundle),
+        None => ("check", failure.fact.strip_prefix(CHECK).unwrap_or_default()),
+    };
+    wire::FailureInfo {
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        log: failures::excerpt(view, &failure),
+        state: failure.state,
+        cause: failure.cause,
+        began_at_ms: failure.began_at,
+        ended_at_ms: failure.ended_at,
+    }
+}
+
 /// A check's name, which users also write as its fact.
 fn name_of(typed: &str) -> String {
     let name = selector::name_of(typed);
@@ -192,6 +208,25 @@ impl Control {
             })
         };
         self.lists().in_turn(list).await
+    }
+
+    /// Lists the present and past failures of one node, newest first.
+    pub async fn list_failures(
+        &self,
+        _: &Caller,
+        request: wire::ListFailuresRequest,
+    ) -> Result<wire::ListFailuresResponse, Error> {
+        let (view, read) = self.read(request.read).await?;
+        let id = selector::device(&view, &request.node)?;
+        let wanted = name_of(&request.check);
+        let all = failures::of_node(&view, id, self.now_ms(&view)).into_iter().rev();
+        let mut failures = Vec::from_iter(all.map(|failure| failure_info(&view, failure)));
+        failures.retain(|failure| wanted.is_empty() || failure.name == wanted);
+        Ok(wire::ListFailuresResponse {
+            failures,
+            stale: nodes::node(&view, id).is_none_or(|node| node.status() != NodeStatus::Online),
+            read: Some(read),
+        })
     }
 
     /// Lists the silences that have not expired.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use palyra_proto::label::v1::{ListLabelsRequest, ListLabelsResponse};
 use palyra_state::nodes::{self, ReportFacts};
-use palyra_state::{Id, facts};
+use palyra_state::{Digest, Id, Read, facts, failures};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -15,6 +15,7 @@ use crate::base::sync::Mutex;
 use crate::base::viewer;
 use crate::components::lists::{Summary, parse_selector};
 use crate::control::Control;
+use crate::domains::nodes::inventory;
 use crate::domains::nodes::registration::node_id;
 
 /// How long a report whose call was cancelled may block the node's next one, in milliseconds.
@@ -41,30 +42,64 @@ impl InFlight {
 
 impl Control {
     /// The digest of the facts that a node has reported, from which its agent sees whether it must report them again.
+    /// It matches no facts while the node's inventory is missing, because the reply to a report asks for that.
     #[must_use]
     pub fn facts_digest(&self, device_id: &str) -> Bytes {
-        let read = |id| self.replica().look(|state| nodes::reported_facts(state, id));
-        let stored = Id::parse(device_id).map(read).unwrap_or_default();
-        Bytes::copy_from_slice(&facts::digest(&stored.values).to_bytes())
+        let digest_of = |state: &dyn Read| {
+            let stored = Id::parse(device_id).map(|id| nodes::reported_facts(state, id));
+            let stored = stored.unwrap_or_default();
+            if inventory::is_lacking(state, &stored) {
+                return Digest::ZERO;
+            }
+            facts::digest(&stored.values)
+        };
+        Bytes::copy_from_slice(&self.replica().look(digest_of).to_bytes())
     }
 
     /// Stores a node's facts if they have changed. The caller must already be admitted as that node.
     pub async fn report_facts(&self, caller: &Caller, values: BTreeMap<String, String>) -> Result<(), Error> {
+        self.report_facts_with(caller, values, BTreeMap::new()).await
+    }
+
+    /// Like [`Control::report_facts`], with excerpts of the logs of what has begun to fail.
+    pub async fn report_facts_with(
+        &self,
+        caller: &Caller,
+        values: BTreeMap<String, String>,
+        excerpts: BTreeMap<String, String>,
+    ) -> Result<(), Error> {
         let device_id = node_id(caller)?;
-        let (reports, now) = (self.handle().local::<Mutex<InFlight>>(), self.replica().log_ms());
-        if !reports.lock().begin(device_id, now) {
+        let report = ReportFacts {
+            device_id,
+            values,
+            excerpts,
+        };
+        self.one_report_at_a_time(device_id, self.store_facts(caller, report))
+            .await
+    }
+
+    /// Runs `report` unless the node has another report of its facts or its inventory in flight.
+    pub(super) async fn one_report_at_a_time(
+        &self,
+        device_id: Id,
+        report: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Error> {
+        let reports = self.handle().local::<Mutex<InFlight>>();
+        if !reports.lock().begin(device_id, self.replica().log_ms()) {
             return Err(Error::Busy {
                 what: "reports of facts",
             });
         }
-        let stored = self.store_facts(caller, ReportFacts { device_id, values }).await;
+        let stored = report.await;
         reports.lock().nodes.remove(&device_id);
         stored
     }
 
-    async fn store_facts(&self, caller: &Caller, report: ReportFacts) -> Result<(), Error> {
+    async fn store_facts(&self, caller: &Caller, mut report: ReportFacts) -> Result<(), Error> {
         let (view, _) = self.read(None).await?;
-        if report.replaces(&view, self.now_ms(&view))?.is_some() {
+        let now = self.now_ms(&view);
+        if report.replaces(&view, now)?.is_some() {
+            report.excerpts = failures::admit(&view, report.device_id, now, report.excerpts);
             drop(view);
             self.write(self.fresh_id(), caller.actor(), report).await?;
         }

@@ -19,6 +19,8 @@ impl Session {
             sent_bytes: asked.sent_bytes,
             received_bytes: asked.received_bytes,
             round_trip_ms: asked.round_trip_ms,
+            memory_percent: asked.memory_percent,
+            disk_percent: asked.disk_percent,
         };
         let wanted = Duration::from_millis(asked.heartbeat_interval_ms);
         let Some(link) = Link::grant(timings, &asked.kind, wanted, usage) else {

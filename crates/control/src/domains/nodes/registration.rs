@@ -141,7 +141,7 @@ impl Control {
         query.selector = selector.and(request.labels.into());
         viewer::check_selector(caller, &query.selector)?;
         query.ids = self.connectable_nodes(&view, caller).await;
-        let with_facts = query.selector.facts().next().is_some();
+        let with_facts = request.with_facts || query.selector.facts().next().is_some();
         let mut found = self.search(&view, query).await;
         let records = found.records(&view, &tables::NODES);
         let seen = self.last_seen(&records).await;

@@ -25,7 +25,7 @@ use crate::domains::work::approvals::port_names;
 use crate::domains::work::rollouts::selection;
 
 /// Finds a device that is not revoked. A name that two such devices share is refused, even if only one is online.
-fn trusted(state: &dyn Read, typed: &str) -> Result<Id, Error> {
+pub(super) fn trusted(state: &dyn Read, typed: &str) -> Result<Id, Error> {
     let id = selector::host(state, typed.trim())?;
     match identity::device(state, id).map(|it| it.status()) {
         Some(identity::DeviceStatus::Trusted) => Ok(id),
@@ -39,6 +39,18 @@ fn trusted(state: &dyn Read, typed: &str) -> Result<Id, Error> {
     }
 }
 
+/// Refuses a node that is away, so that the caller does not wait for it.
+pub(super) fn check_connected(state: &dyn Read, device_id: Id) -> Result<(), Error> {
+    match nodes::node(state, device_id).map(|node| node.status()) {
+        Some(NodeStatus::Online | NodeStatus::Suspect) => Ok(()),
+        _ => Err(StreamRefusal::NodeOffline {
+            node: device_name(state, device_id),
+            may_return: false,
+        }
+        .into()),
+    }
+}
+
 pub(super) fn resolve(state: &dyn Read, caller: &Caller, port: &NodePort) -> Result<Route, Error> {
     let (device_id, name) = (trusted(state, &port.node)?, port.name.trim().to_lowercase());
     let node = device_name(state, device_id);
@@ -47,16 +59,7 @@ pub(super) fn resolve(state: &dyn Read, caller: &Caller, port: &NodePort) -> Res
             format!("use a name that the machine's owner has listed: palyra node describe {device_id}");
         return Err(Error::bad_value("port", &port.name, "the name of a port", next));
     }
-    if !matches!(
-        nodes::node(state, device_id).map(|it| it.status()),
-        Some(NodeStatus::Online | NodeStatus::Suspect)
-    ) {
-        return Err(StreamRefusal::NodeOffline {
-            node,
-            may_return: false,
-        }
-        .into());
-    }
+    check_connected(state, device_id)?;
     let kind = Some(Kind::Node(NodePort {
         node: device_id.to_string(),
         name: name.clone(),

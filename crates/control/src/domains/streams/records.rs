@@ -25,6 +25,7 @@ fn info(view: &dyn Read, it: Connection, now: u64) -> wire::ConnectionInfo {
         node: selector::device_name(view, stream.device_id),
         device_id: stream.device_id.to_string(),
         port: stream.port,
+        unit: stream.unit,
         run_id: stream.run_id.map(|id| id.to_string()).unwrap_or_default(),
         owner: it.owner.to_string(),
         source: it.opened.source,

@@ -10,7 +10,7 @@ use palyra_platform as platform;
 use palyra_state::journal::{CloseStream, Stream};
 use palyra_state::policy::{self, Principal, Resource};
 use palyra_state::{Actor, Code, Id, Reject, ports};
-use palyra_state::{Read, rights};
+use palyra_state::{Read, rights, teams};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::copy::{Copier, HALF_CLOSED};
@@ -70,6 +70,14 @@ impl Watch {
         let check = |state: &dyn Read| match self.route.port() {
             Some(port) => {
                 ports::permission(state, &actor, self.route.device_id, port, control.now_ms(state)).map(drop)
+            }
+            None if self.route.unit().is_some() => {
+                teams::check_device(
+                    state,
+                    teams::limit_of(state, &actor).as_ref(),
+                    self.route.device_id,
+                )?;
+                rights::require(state, &actor, self.route.permission())
             }
             None => rights::require(state, &actor, self.route.permission()),
         };
@@ -187,6 +195,7 @@ pub(super) fn judge(
     }
     let (verb, flag) = match usage.action {
         palyra_policy::Action::Connect => ("connect to", "port"),
+        palyra_policy::Action::Invoke => ("invoke", "capability"),
         _ => ("run", "tool"),
     };
     let (what, flags) = (

@@ -5,10 +5,10 @@
 use palyra_policy::Action;
 use palyra_proto::stream::v1::{Target, target::Kind};
 use palyra_state::rights::Permission;
-use palyra_state::rights::permissions::{CONNECT, RUNS};
+use palyra_state::rights::permissions::{CONNECT, LOGS, RUNS};
 use palyra_state::{Id, Read};
 
-use super::{node_port, run_port};
+use super::{node_port, run_port, unit_log};
 use crate::base::caller::{Access, Caller};
 use crate::base::error::Error;
 
@@ -23,7 +23,7 @@ pub(super) struct Route {
     pub(super) name: String,
     /// The run under which the journal lists the stream, if any.
     pub(super) run_id: Option<Id>,
-    /// The action, and the tool or port, that the access policy must allow on the node.
+    /// The action, and the tool, port or capability, that the access policy must allow on the node.
     pub(super) needs: (Action, String),
 }
 
@@ -31,12 +31,13 @@ pub(super) struct Route {
 pub(super) fn access(target: &Target) -> Access {
     match target.kind {
         Some(Kind::Node(_)) => Access::view(CONNECT),
+        Some(Kind::Log(_)) => Access::view(LOGS),
         _ => Access::view(RUNS),
     }
 }
 
 impl Route {
-    /// The right that the stream needs, on its port or tool.
+    /// The right that the stream needs, on its port, tool or capability.
     pub(super) fn permission(&self) -> Permission<'_> {
         access(&self.target).permission.on(&self.needs.1)
     }
@@ -51,6 +52,7 @@ impl Route {
         match &target.kind {
             Some(Kind::Run(port)) => run_port::resolve(state, now_ms, caller, port),
             Some(Kind::Node(port)) => node_port::resolve(state, caller, port),
+            Some(Kind::Log(log)) => unit_log::resolve(state, caller, log),
             None => Err(Error::invalid(
                 "target",
                 "it is empty, or of a kind that this replica does not know",
@@ -59,17 +61,25 @@ impl Route {
         }
     }
 
-    /// The name of the node's port, unless the target is a run.
+    /// The name of the node's port, if that is the target.
     pub(super) fn port(&self) -> Option<&str> {
         (self.needs.0 == Action::Connect).then_some(&self.needs.1)
+    }
+
+    /// The unit, if the target is its log.
+    pub(super) fn unit(&self) -> Option<&str> {
+        match &self.target.kind {
+            Some(Kind::Log(log)) => Some(&log.unit),
+            _ => None,
+        }
     }
 
     /// Whether the target still exists. Called several times a second for each stream.
     pub(super) fn is_live(&self, state: &dyn Read, now_ms: u64) -> bool {
         match &self.target.kind {
             Some(Kind::Run(port)) => run_port::is_live(state, now_ms, port),
-            // The node closes the streams to a port that it no longer lists.
-            Some(Kind::Node(_)) => true,
+            // The node closes the streams to a port or a unit that it no longer lists.
+            Some(Kind::Node(_) | Kind::Log(_)) => true,
             None => false,
         }
     }

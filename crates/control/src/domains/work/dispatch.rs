@@ -127,6 +127,10 @@ impl Control {
         if submit.timeout_ms == 0 {
             submit.timeout_ms = own_timeout(&self.replica().view(), &submit);
         }
+        let describe = |state: &dyn palyra_state::Read| {
+            super::parameters::describe(state, [submit.device_id], &submit.capability, &submit.payload)
+        };
+        submit.parameters = self.replica().look(describe);
         Ok(submit)
     }
 
@@ -374,6 +378,7 @@ fn submit_without_node(request: &wire::InvokeRequest, files: Vec<File>) -> Resul
     crate::base::json::check("payload", &request.payload)?;
     let priority = Priority::parse(&request.priority).ok_or_else(|| bad_priority(&request.priority))?;
     Ok(Submit {
+        parameters: String::new(),
         dispatch_id: Id::ZERO,
         device_id: Id::ZERO,
         capability: request.capability.clone(),

@@ -32,6 +32,7 @@ use crate::base::error::{Error, Refusal};
 use crate::base::pages::{next_page, page_size};
 use crate::base::refusals::with_names;
 use crate::control::{Control, bounded_wait};
+use crate::domains::work::parameters;
 use crate::domains::work::policy::enforce::Governed;
 
 /// The longest time that a call waits for a rollout to change.
@@ -135,6 +136,9 @@ impl Control {
             start.name = text::trim(&request.name).to_lowercase();
             start.selection.max_targets = request.max_targets;
             bundles::describe(&view, &mut start);
+            let targets = selection::selected(&view, &start.selection).take(parameters::NODES_MAX);
+            start.parameters =
+                parameters::describe(&view, targets.map(|(id, _)| id), &start.capability, &start.input);
             start.validate()?;
             preview::check_effect(&view, &start, wall_ms)?;
             // A caller that limits the number of targets has seen a preview.

@@ -50,6 +50,7 @@ pub(crate) const NODE_DEGRADED: &str = "node.degraded";
 pub(crate) const NODE_REPAIRED: &str = "node.repaired";
 pub(crate) const NODE_UNHEALTHY: &str = "node.unhealthy";
 pub(crate) const NODE_HEALTHY: &str = "node.healthy";
+pub(crate) const PATCHING_SUMMARY: &str = "patching.summary";
 pub(crate) const JOB_FAILED: &str = "job.failed";
 pub(crate) const SCHEDULE_FAILING: &str = "schedule.failing";
 pub(crate) const SCHEDULE_RECOVERED: &str = "schedule.recovered";
@@ -114,6 +115,12 @@ pub const EVENT_TYPES: &[EventType] = &[
         &["healthy"],
     )
     .ending(NODE_UNHEALTHY)
+    .about_nodes(),
+    EventType::new(
+        PATCHING_SUMMARY,
+        "The daily summary of routine patching, in place of its single events",
+        &["patch.summary", "patches"],
+    )
     .about_nodes(),
     EventType::new(
         JOB_FAILED,
@@ -278,8 +285,13 @@ pub fn wants(subscribed: &[String], name: &str) -> bool {
         .iter()
         .find(|it| it.name == name)
         .and_then(|it| it.ends);
+    // The summary replaces other events, which a receiver of all events must keep getting.
+    let is_among_all = name != PATCHING_SUMMARY;
     subscribed.iter().any(|one| {
-        one == "*" || one == name || Some(one.as_str()) == ends || one.strip_suffix(".*") == Some(noun(name))
+        (one == "*" && is_among_all)
+            || one == name
+            || Some(one.as_str()) == ends
+            || one.strip_suffix(".*") == Some(noun(name))
     })
 }
 

@@ -34,6 +34,8 @@ const DEFAULT_EVENTS: [&str; 10] = [
     events::SCHEDULE_FAILING,
     events::WORKER_QUARANTINED,
 ];
+/// The words that stand for the default events in a list.
+const DEFAULT_NAMES: [&str; 2] = ["default", "defaults"];
 /// The events that release 0.4 has added to [`DEFAULT_EVENTS`].
 const NODE_PROBLEM_EVENTS: [&str; 3] = [
     events::DEPLOYMENT_STUCK,
@@ -288,12 +290,17 @@ fn has_events(receiver: &Receiver, events: &[&str]) -> bool {
 
 fn events_of(asked: &wire::ReceiverSpec, defaults: &[&str]) -> Result<Vec<String>, Error> {
     let typed = asked.events.iter().flat_map(|list| list.split(','));
-    let parsed = typed.filter(|one| !one.trim().is_empty()).map(events::parse);
+    let (usual, named): (Vec<&str>, _) = typed.filter(|one| !one.trim().is_empty()).partition(|one| {
+        DEFAULT_NAMES
+            .iter()
+            .any(|name| one.trim().eq_ignore_ascii_case(name))
+    });
+    let parsed = named.into_iter().map(events::parse);
     let next = "see `palyra notify create --help`";
     let mut all: Vec<String> = parsed
         .collect::<Result<_, _>>()
         .map_err(|cause| Error::invalid("events", cause, next))?;
-    if all.is_empty() {
+    if all.is_empty() || !usual.is_empty() {
         all.extend(defaults.iter().copied().map(str::to_owned));
     }
     // An interval asks for the sign of life.

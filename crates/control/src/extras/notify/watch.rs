@@ -12,6 +12,7 @@ mod checks;
 mod conditions;
 mod deployments;
 mod health;
+mod patching;
 mod presence;
 mod rows;
 
@@ -68,6 +69,7 @@ struct Watch {
     trackers: [Tracker; 8],
     health: health::Watch,
     deployments: deployments::Watch,
+    patching: patching::Watch,
 }
 
 /// Decides which messages each receiver gets.
@@ -108,6 +110,7 @@ impl Watcher {
                 trackers: Default::default(),
                 health: health::Watch::default(),
                 deployments: deployments::Watch::default(),
+                patching: patching::Watch::default(),
             });
             let mut batch = Batch {
                 view,
@@ -119,6 +122,7 @@ impl Watcher {
             // Conditions go first, so that a lost replica is reported before its consequences.
             self.check_conditions(&mut watch, &mut batch, &all, inputs);
             self.is_behind |= watch.follow_journal(&mut batch, &mut pages);
+            watch.patching.step(&mut batch, &watch.selector);
             sign_of_life(&mut batch, inputs);
             if let Some(cursor) = watch.rows.cursor(&batch) {
                 commands.push(command(batch, cursor, inputs.leader));

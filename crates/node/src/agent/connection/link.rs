@@ -117,7 +117,10 @@ pub(crate) fn interval(attached: &wire::Attached) -> Duration {
 pub(crate) fn usage() -> wire::LinkUsage {
     let (sent_bytes, received_bytes) = link::bytes();
     let round_trip_ms = link::round_trip().as_micros().div_ceil(1_000);
+    let [memory_percent, disk_percent] = crate::facts::usage::percentages();
     wire::LinkUsage {
+        memory_percent,
+        disk_percent,
         sent_bytes,
         received_bytes,
         round_trip_ms: u32::try_from(round_trip_ms).unwrap_or(u32::MAX),

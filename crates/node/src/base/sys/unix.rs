@@ -104,3 +104,13 @@ pub(crate) fn ipv4() -> Vec<(String, IpAddr)> {
     });
     assigned.collect()
 }
+
+/// Asks the kernel for the hardware addresses of the interfaces that have one.
+pub(crate) fn link_addresses() -> Vec<(String, [u8; 6])> {
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let assigned = interfaces.filter_map(|interface| {
+        let address = interface.address?.as_link_addr()?.addr()?;
+        Some((interface.interface_name, address))
+    });
+    assigned.collect()
+}

@@ -61,6 +61,13 @@ impl NodeService for Gateway {
         self.unary(request, NodePlane::report_facts).await
     }
 
+    async fn report_inventory(
+        &self,
+        request: Request<wire::ReportInventoryRequest>,
+    ) -> Result<Response<wire::ReportInventoryResponse>, Status> {
+        self.unary(request, NodePlane::report_inventory).await
+    }
+
     async fn report_schemas(
         &self,
         request: Request<wire::ReportSchemasRequest>,

@@ -166,10 +166,30 @@ impl NodePlane {
         request: wire::ReportFactsRequest,
     ) -> Result<wire::ReportFactsResponse, Error> {
         let caller = self.admit(&from, &request.device_id)?;
-        let (mut facts, has_checks) = (request.facts, self.control.stores_checks());
+        let has_checks = self.control.stores_checks();
+        let has_added_facts = self.control.stores_inventory();
+        let mut facts = request.facts;
         facts.extend(request.checks.into_iter().filter(|_| has_checks));
-        self.control.report_facts(&caller, facts).await?;
-        Ok(wire::ReportFactsResponse { has_checks })
+        facts.extend(request.added_facts.into_iter().filter(|_| has_added_facts));
+        self.control
+            .report_facts_with(&caller, facts, request.excerpts)
+            .await?;
+        Ok(wire::ReportFactsResponse {
+            has_checks,
+            has_added_facts,
+            lacks_inventory: self.control.lacks_inventory(&caller),
+        })
+    }
+
+    /// Handles `ReportInventory`: stores the node's list of packages if the cluster lacks it.
+    pub(crate) async fn report_inventory(
+        self,
+        from: Origin,
+        request: wire::ReportInventoryRequest,
+    ) -> Result<wire::ReportInventoryResponse, Error> {
+        let caller = self.admit(&from, &request.device_id)?;
+        self.control.report_inventory(&caller, request.list).await?;
+        Ok(wire::ReportInventoryResponse {})
     }
 
     /// Handles `ReportSchemas`: stores the node's input schemas if they have changed.

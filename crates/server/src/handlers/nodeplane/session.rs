@@ -122,6 +122,8 @@ impl NodePlane {
             round_trip_ms: usage.round_trip_ms,
             sent_bytes: usage.sent_bytes,
             received_bytes: usage.received_bytes,
+            memory_percent: usage.memory_percent,
+            disk_percent: usage.disk_percent,
         };
         Ok((request, attach.trust_generation, link, attach.may_move))
     }

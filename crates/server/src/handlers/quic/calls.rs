@@ -179,6 +179,7 @@ fn answer<'a>(
         method::REGISTER => large(callee, reader, writer, NodePlane::register).boxed(),
         method::REPORT => large(callee, reader, writer, NodePlane::report).boxed(),
         method::REPORT_FACTS => unary(callee, SMALL, reader, writer, NodePlane::report_facts).boxed(),
+        method::REPORT_INVENTORY => large(callee, reader, writer, NodePlane::report_inventory).boxed(),
         method::REPORT_SCHEMAS => large(callee, reader, writer, NodePlane::report_schemas).boxed(),
         method::STREAM_EVENTS => many(callee, reader, writer, NodePlane::stream_events).boxed(),
         method::SESSION => session(callee, reader, writer).boxed(),

@@ -45,4 +45,7 @@ pub(super) fn migrate(txn: &mut Txn<'_>, before: u32, after: u32) {
     if adds(Feature::BundleHealth) {
         crate::nodes::outages::index_existing(txn);
     }
+    if adds(Feature::FailureHistory) {
+        crate::failures::begin_existing(txn);
+    }
 }

@@ -64,6 +64,7 @@ pub(super) fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Rejec
             ("deadline_at", new.deadline_at.to_string()),
             ("priority", priority),
             ("files", files::describe(&command.files)),
+            ("parameters", command.parameters.clone()),
             token,
             role,
             version,
@@ -111,7 +112,9 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
         return 0;
     };
     let deferred = Feature::DeferredJobs.level_if(submit.deliver_within_ms != 0);
-    deferred.max(Feature::OrderedChanges.level_if(!submit.supersedes.is_empty()))
+    let ordered = Feature::OrderedChanges.level_if(!submit.supersedes.is_empty());
+    let described = Feature::JournalParameters.level_if(!submit.parameters.is_empty());
+    deferred.max(ordered).max(described)
 }
 
 /// A queued dispatch of a node's capability, without id, payload and deadline. See [`Submit::max_attempts`].

@@ -26,6 +26,9 @@ pub struct Stream {
     /// Whether the state has a record of the stream while it is open. Needs feature level 6.
     #[prost(bool, tag = "5")]
     pub has_record: bool,
+    /// The unit whose log is the target, if there is one. Needs feature level 7.
+    #[prost(string, tag = "6")]
+    pub unit: String,
 }
 
 /// Records that an operator opens a stream. The replica relays no byte before this is committed.
@@ -66,12 +69,13 @@ pub struct CloseStream {
 }
 
 impl Stream {
-    pub(crate) fn details(&self) -> [(&'static str, String); 3] {
+    pub(crate) fn details(&self) -> [(&'static str, String); 4] {
         let run = self.run_id.map(|id| id.to_string());
         [
             ("device", self.device_id.to_string()),
             ("run", run.unwrap_or_default()),
             ("port", self.port.clone()),
+            ("unit", self.unit.clone()),
         ]
     }
 }
@@ -79,14 +83,16 @@ impl Stream {
 pub(super) fn open(txn: &mut Txn<'_>, command: &OpenStream) -> Result<(), Reject> {
     check::id("the stream id", command.stream.id)?;
     check::text("the source", &command.source, limits::NAME_MAX)?;
+    check::text("the unit", &command.stream.unit, limits::NAME_MAX)?;
     let approval = ports::open(txn, command)?.map(|id| id.to_string());
-    let [device, run, port] = command.stream.details();
+    let [device, run, port, unit] = command.stream.details();
     let [token, role, ..] = policy::audit(txn, None);
     let replica = ("replica", command.replica_id.to_string());
     let detail = [
         device,
         run,
         port,
+        unit,
         ("approval", approval.unwrap_or_default()),
         replica,
         ("source", command.source.clone()),
@@ -105,11 +111,12 @@ pub(super) fn close(txn: &mut Txn<'_>, command: &CloseStream) -> Result<(), Reje
     if command.stream.has_record && ports::remove(txn, command.stream.id).is_none() {
         return Ok(());
     }
-    let [device, run, port] = command.stream.details();
+    let [device, run, port, unit] = command.stream.details();
     let detail = [
         device,
         run,
         port,
+        unit,
         ("operator", command.operator.clone()),
         ("bytes_to_node", command.bytes_to_node.to_string()),
         ("bytes_from_node", command.bytes_from_node.to_string()),

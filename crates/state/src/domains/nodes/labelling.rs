@@ -168,7 +168,12 @@ pub(super) fn selectable_with(
 ) -> BTreeMap<String, String> {
     let mut all = labels_with(r, device_id, by_operators);
     for (name, value) in facts(r, device_id) {
-        all.insert(format!("{PREFIX}{name}"), value.clone());
+        let key = format!("{PREFIX}{name}");
+        let yields_to_label =
+            palyra_types::facts::added(&key).is_some() && cluster::has(r, Feature::Inventory);
+        if !yields_to_label || !all.contains_key(&key) {
+            all.insert(key, value.clone());
+        }
         if name.starts_with(BUNDLE) {
             all.entry(name).or_insert(value);
         }

@@ -7,14 +7,14 @@
 
 use std::collections::BTreeMap;
 
-use palyra_types::facts::{BUNDLE, CAUSE, CHECK, Health, PORTS, STATE, check_of};
+use palyra_types::facts::{BUNDLE, CAUSE, CHECK, Health, INVENTORY, PORTS, STATE, check_of};
 
 use crate::ids::Id;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{Feature, check, cluster, limits, runs, tables};
+use crate::{Feature, check, cluster, failures, inventory, limits, runs, tables};
 
 /// The facts that a node last reported.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -28,7 +28,7 @@ pub struct Facts {
     /// When the node may again change its facts `limits::FACTS_BURST` times in a row: the state of a token bucket.
     #[prost(uint64, tag = "3")]
     pub refilled_at: u64,
-    /// Likewise for reports that change the node's bundles or ports, and `limits::BUNDLE_FACTS_BURST`.
+    /// Likewise for reports that change the node's bundles, ports or packages, and `limits::BUNDLE_FACTS_BURST`.
     #[prost(uint64, tag = "4")]
     pub bundles_refilled_at: u64,
     /// Likewise for reports that change its checks, and `limits::CHECK_FACTS_BURST`. 0: it has never reported one.
@@ -96,7 +96,9 @@ impl Facts {
         let changes_ports = self.values.get(PORTS) != new.get(PORTS) && cluster::has(r, Feature::Ports);
         let changes_states =
             states_in(&self.values).ne(states_in(new)) && cluster::has(r, Feature::Deployments);
-        if changes_ports || changes_states || self.bundles().ne(bundles_in(new)) {
+        let changes_inventory =
+            self.values.get(INVENTORY) != new.get(INVENTORY) && cluster::has(r, Feature::Inventory);
+        if changes_ports || changes_states || changes_inventory || self.bundles().ne(bundles_in(new)) {
             (
                 &mut self.bundles_refilled_at,
                 limits::BUNDLE_FACTS_BURST,
@@ -137,6 +139,10 @@ pub struct ReportFacts {
     /// All facts, by name. A name that this version does not know is stored too.
     #[prost(btree_map = "string, string", tag = "2")]
     pub values: BTreeMap<String, String>,
+    /// The last lines of log of what has begun to fail, by the fact `check.NAME` or `state.NAME`. Needs feature
+    /// level 7.
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub excerpts: BTreeMap<String, String>,
 }
 
 impl ReportFacts {
@@ -219,6 +225,7 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
     let Some(before) = command.replaces(txn, now)? else {
         return Ok(Reply::done());
     };
+    let failed_before = failures::present(txn, id, &before);
     let mut after = before.clone();
     let (refilled_at, _, interval) = after.bucket(txn, &command.values);
     *refilled_at = (*refilled_at).max(now).saturating_add(interval);
@@ -252,6 +259,10 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
     if changes_bundles && cluster::has(txn, Feature::BundleHealth) {
         super::outages::update(txn, id, &after);
     }
+    failures::update(txn, id, &failed_before, &after, &command.excerpts);
+    if names.contains(&INVENTORY) {
+        inventory::record(txn, id, &after);
+    }
     // A queued run may require the new facts.
     runs::fill(txn, id);
     Ok(Reply::done())
@@ -260,6 +271,8 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
 /// Deletes a node's facts. Writes nothing if it has none, as replicas below feature level 5 do.
 pub(crate) fn forget_facts(txn: &mut Txn<'_>, device_id: Id) {
     if tables::FACTS.has(txn, device_id) {
+        failures::end_all(txn, device_id);
+        inventory::record(txn, device_id, &Facts::default());
         txn.delete(&tables::FACTS, device_id);
     }
     if tables::BUNDLE_OUTAGES.has(txn, device_id) {

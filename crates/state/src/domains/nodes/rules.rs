@@ -24,6 +24,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::Cordon(command) => cordon(txn, command),
         Action::Uncordon(command) => uncordon(txn, command),
         Action::Label(command) => super::labelling::label(txn, command),
+        Action::ReportInventory(command) => crate::inventory::report(txn, command),
         Action::ReportFacts(command) => super::machine_facts::report(txn, command),
         Action::ReportSchemas(command) => schemas::report(txn, command),
     }

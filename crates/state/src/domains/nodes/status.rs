@@ -168,6 +168,8 @@ pub(crate) fn forget(txn: &mut Txn<'_>, id: Id) {
     txn.put(&tables::NODE_TOTALS, (), &sums);
     txn.delete(&tables::NODES, id);
     super::forget_facts(txn, id);
+    crate::inventory::forget(txn, id);
+    crate::failures::forget(txn, id);
     crate::schemas::retain(txn, id, &|_| false);
 }
 

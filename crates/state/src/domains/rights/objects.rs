@@ -6,7 +6,7 @@
 
 use palyra_types::names::BUNDLE_CAPABILITIES;
 use palyra_types::rights::permissions::{
-    APPROVE, CONFIGURE, CONNECT, DEPLOY, DEVICES, ISSUE, JOBS, MAINTAIN, PUSH, RUNS,
+    APPROVE, CONFIGURE, CONNECT, DEPLOY, DEVICES, ISSUE, JOBS, LOGS, MAINTAIN, PUSH, RUNS,
 };
 use palyra_types::rights::{Permission, areas};
 
@@ -225,6 +225,7 @@ impl Objects<'_> {
     fn stream(self, stream: &crate::journal::Stream) -> Result<(), Reject> {
         match stream.run_id {
             Some(run_id) => self.run(run_id),
+            None if !stream.unit.is_empty() => self.need(LOGS),
             None => self.need(CONNECT.on(&stream.port)),
         }
     }

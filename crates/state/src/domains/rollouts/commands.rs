@@ -69,6 +69,9 @@ pub struct Start {
     /// The rollout of the schedule's last occurrence, whose missing nodes keep their places. Needs feature level 6.
     #[prost(message, optional, tag = "12")]
     pub previous: Option<Id>,
+    /// The values in the input that the machine enforces, for the journal. Needs feature level 7.
+    #[prost(string, tag = "13")]
+    pub parameters: String,
 }
 
 /// Adds nodes that match the selector, ignoring those that are targets already or are not trusted. Actor: replica.
@@ -248,6 +251,7 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
         return 0;
     };
     match action {
+        Action::Start(it) if !it.parameters.is_empty() => Feature::JournalParameters.level(),
         Action::Start(it) => {
             let has_versions = !it.bundle.is_empty() || !it.replaces_up_to.is_empty();
             Feature::OrderedChanges.level_if(has_versions || it.previous.is_some())

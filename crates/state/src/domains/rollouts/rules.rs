@@ -145,6 +145,7 @@ pub(super) fn start(
         ("check", it.pace.check.clone()),
         ("bundle", command.bundle.clone()),
         ("input_sha256", Digest::of(&command.input).to_string()),
+        ("parameters", command.parameters.clone()),
         ("files", files::describe(&it.files)),
         ("selector", selection.selector),
         ("schedule", it.schedule.clone()),

@@ -67,6 +67,7 @@ fn command(world: &mut World, name: &str, arguments: Arguments<'_>) -> Command {
 
 fn open(id: Id, device_id: Id, port: &str) -> OpenStream {
     let stream = Stream {
+        unit: String::new(),
         id,
         device_id,
         run_id: None,

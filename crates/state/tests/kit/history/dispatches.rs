@@ -78,6 +78,7 @@ pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
 fn submit(world: &World, step: &Step, device_id: Id) -> dispatch::Submit {
     let capability = if step.one.is_multiple_of(2) { "echo" } else { "pay" };
     dispatch::Submit {
+        parameters: String::new(),
         dispatch_id: id_at(world.at, (2 << 40) + world.index),
         device_id,
         capability: capability.to_owned(),

@@ -426,6 +426,8 @@ fn nodes_command(args: &mut Args<'_>, name: &str) -> Command {
         .into(),
         "nodes.label" => kit::labels::label(args.id("device"), "site=oslo").into(),
         "nodes.report_facts" => kit::labels::report(args.id("device"), "os=debian,kernel=6.1").into(),
+        "nodes.report_system" => kit::inventory::has_system(args.id("device"), 1).into(),
+        "nodes.report_inventory" => kit::inventory::upload(args.id("device"), 1, 20_000).into(),
         "nodes.report_schemas" => kit::schemas::report(args.id("device"), &[("echo", "{}")]).into(),
         "nodes.lapse" => nodes::Lapse {
             ids: args.ids("devices"),

@@ -4,9 +4,11 @@ use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::labels::Selector;
 use palyra_state::rollouts::{Selection, limits};
 use palyra_state::teams::{self, Teams};
-use palyra_state::{Feature, Id, Read, cluster, nodes, tables};
+use palyra_state::{Feature, Id, Read, cluster, facts, nodes, tables};
 
 use crate::base::error::Error;
+
+const UPGRADE: &str = "upgrade every replica: palyra cluster upgrade status";
 
 /// Decides whether nodes match a selector, and are in the teams of its record.
 pub(crate) struct Matcher(Option<Selector>, Option<Teams>);
@@ -43,13 +45,17 @@ pub(crate) fn check(view: &dyn Read, typed: &str, next: &'static str) -> Result<
             return Err(Error::invalid("selector", refusal, next));
         }
     }
+    let added = selector.facts().find(|name| facts::ADDED_NAMES.contains(name));
+    if let Some(name) = added.filter(|_| !cluster::has(view, Feature::Inventory)) {
+        let key = format!("{}{name}", facts::PREFIX);
+        if !fleet(view, None).any(|id| nodes::labels(view, id).contains_key(&key)) {
+            let cause = format!("the fact {name} needs feature level 7");
+            return Err(Error::invalid("selector", cause, UPGRADE));
+        }
+    }
     if selector.has_comparison() && !cluster::has(view, Feature::Comparisons) {
         let cause = "a stored comparison needs feature level 6";
-        return Err(Error::invalid(
-            "selector",
-            cause,
-            "upgrade every replica: palyra cluster upgrade status",
-        ));
+        return Err(Error::invalid("selector", cause, UPGRADE));
     }
     Ok(())
 }

@@ -15,9 +15,11 @@ use palyra_state::{Digest, Id, Read, health};
 
 use super::batch::{Batch, Report};
 use super::conditions::{Finding, Findings, HEALTH, Tracker};
+use super::patching;
 use super::presence::is_selected;
 use crate::domains::nodes::health::{Fleet, is_ok};
 use crate::domains::work::rollouts::selection::trusted_name;
+use crate::extras::notify::events::PATCHING_SUMMARY;
 use crate::extras::schedules;
 
 /// The most warnings that a receiver's memo holds. Critical problems have as many places again.
@@ -44,6 +46,7 @@ impl Watch {
                 findings: Findings::new(),
                 new: 0,
                 pages: batch.receiver.spec.format() == Format::Pagerduty,
+                summarises_patching: batch.wants(PATCHING_SUMMARY),
                 reads: 0,
             };
             round.run(batch.now);
@@ -68,6 +71,8 @@ struct Round<'a> {
     reads: usize,
     /// Whether only critical checks count. A pager has one incident for all, which a lasting warning would keep open.
     pages: bool,
+    /// Whether the warnings of routine patching go into the daily summary instead.
+    summarises_patching: bool,
 }
 
 impl Round<'_> {
@@ -139,7 +144,8 @@ impl Round<'_> {
             .range(prefix.clone()..)
             .take_while(|it| it.starts_with(&prefix));
         let mut earlier = earlier.filter(|it| !it.ends_with(SCHEDULE)).cloned();
-        if is_ok(it) || self.pages && state != "critical" {
+        let is_summarised = self.summarises_patching && patching::is_routine_check(check, state, cause);
+        if is_ok(it) || is_summarised || self.pages && state != "critical" {
             let fine = |key| {
                 (
                     key,

@@ -14,12 +14,12 @@ use palyra_state::rollouts::{self, TargetState};
 use palyra_state::{Cursor, Id, Read, Row, dispatch, journal};
 
 use super::batch::{Batch, ITEMS, QUIET, Report, Window, digest, span};
-use super::conditions;
 use super::presence::is_selected;
+use super::{conditions, patching};
 use crate::base::selector::{device_label, with_device_name};
 use crate::extras::notify::events::{
-    APPROVAL_WAITING, DEPLOYMENT_COMPLETED, DEPLOYMENT_STUCK, JOB_FAILED, JOURNAL_GAP, ROLLOUT_FINISHED,
-    ROLLOUT_PAUSED, SCHEDULE_FAILING, WORKER_QUARANTINED,
+    APPROVAL_WAITING, DEPLOYMENT_COMPLETED, DEPLOYMENT_STUCK, JOB_FAILED, JOURNAL_GAP, PATCHING_SUMMARY,
+    ROLLOUT_FINISHED, ROLLOUT_PAUSED, SCHEDULE_FAILING, WORKER_QUARANTINED,
 };
 use crate::extras::notify::format::timestamp;
 
@@ -281,6 +281,7 @@ fn is_wanted(batch: &Batch<'_>, selector: &Selector, kind: &str, id: Id, row: &R
             Id::parse(row.detail("device")).is_some_and(|node| is_selected(batch.view, selector, node))
                 && !is_known()
         }
+        ROLLOUT_FINISHED => !batch.wants(PATCHING_SUMMARY) || !patching::is_routine_rollout(batch.view, id),
         WORKER_QUARANTINED => is_selected(batch.view, selector, id),
         _ => true,
     }

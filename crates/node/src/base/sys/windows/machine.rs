@@ -80,3 +80,8 @@ pub(crate) fn memory() -> (Option<u64>, Option<u64>) {
 pub(crate) fn uptime() -> Option<f64> {
     Some(machine::uptime().as_secs_f64())
 }
+
+/// The agent does not read hardware addresses on Windows.
+pub(crate) fn link_addresses() -> Vec<(String, [u8; 6])> {
+    Vec::new()
+}
