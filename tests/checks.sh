@@ -8,8 +8,8 @@ check() { names+=("$2"); levels[$2]=$1; commands[$2]=${*:3}; } # check LEVEL NAM
 previous_release=ddfb04c
 # shellcheck disable=SC2034 # Used by tests/run.
 earlier_releases=(9dfe7bb 6d513a2 f36e38c)
-quick_mutants=M1,M2,M3,M7,M8,M9,M10,M11,M13,M17,M18,M19,M21,M22,M24,K1,K2,K3,W1,W2,W3,D1,D2,D3,D4,D5,D6,D7,D8
-quick_mutants+=,P1,P2,P5,P6,P7,P9,P10,P17,P22,P25,P26,P27,P28,P29,P30,P31,P32,P33,P34,A1,A2,A3
+quick_mutants=M1,M2,M3,M7,M8,M9,M10,M11,M13,M17,M18,M19,M21,M22,M24,K1,K2,K3,K4,W1,W2,W3,D1,D2,D3,D4,D5,D6,D7
+quick_mutants+=,D8,P1,P2,P5,P6,P7,P9,P10,P17,P22,P25,P26,P27,P28,P29,P30,P31,P32,P33,P34,A1,A2,A3
 
 # A failed check of the text ends the run, so that a long line is reported before anything large is compiled.
 check text    tidy              or_abort tidy
@@ -41,8 +41,9 @@ check ci      rolling-upgrade   rolling_upgrade $previous_release
 # CI runs these parts of suites that take too long without optimisation. --full runs the whole suites instead.
 check parts   console-basics    suite console form_input_survives markup_in_user_text_is_escaped
 check parts   api-story         suite api story
-check parts   week-basics       suite week disks services patches root_jobs root_bundles applications \
-    deployments migration conversion containers system_files logins tools scrapes access contractor cuts restored theft
+check parts   week-basics       suite week disks services patches true_checks inventory unit_logs last_night \
+    disruptions root_jobs root_bundles applications deployments migration conversion containers system_files logins \
+    tools scrapes access contractor cuts restored theft
 
 check full    real-registry     real registry 25 --nemesis power,partition:leader
 check full    upgrade-from-0.3  rolling_upgrade f36e38c

@@ -56,6 +56,7 @@ services() {
     lacks "^$before\$" on 'systemctl show -p MainPID till'
     await 60 "the log of till" says 'till 1.0 started' invoke logs.read --set unit=till
     says 'Stopped.* [Tt]ill' invoke logs.read --set unit=till
+    says "$machine  till 1.0 started" palyra logs till --node "$machine" --grep '^till' --since 1h
     echo "$machine: till was restarted, and its log read"
 }
 
@@ -89,6 +90,9 @@ packages() {
     says "\"version\": *\"1.0$release\"" invoke packages.version --set name=till-theme
     check_is updates ok
     check_is reboot warning
+    await 60 "the inventory" says "^till .* upgraded  *1.0$release  *1.10$release" palyra inventory diff "$machine"
+    says "^$machine  *till-theme  *1.0$release" palyra inventory ls --package till-theme --below 1.9
+    lacks "^$machine " palyra inventory ls --package till --below 1.9
     says "\"till-theme\": *\"2.0$release\"" invoke packages.upgrade --set updates=all
     echo "$machine: $kind installed the security update, and then the other one"
 }
@@ -100,6 +104,7 @@ no_packages() {
     fails 1 "$cause" invoke packages.updates
     fails 1 "$cause" invoke packages.upgrade
     check_is updates unknown "$cause"
+    says "^$machine  *till  *unknown .*neither dpkg nor rpm" palyra inventory ls --package till
     says '"rebooted": *false' invoke machine.reboot --set when=required
     echo "$machine: the package jobs failed, and \`updates\` was unknown, because the machine has $cause"
 }

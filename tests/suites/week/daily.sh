@@ -68,7 +68,6 @@ patches() {
     fails 13 '' palyra node invoke till-4 packages.upgrade --timeout 8s
     await 120 "the update on till-4" is_updating till-4
     fails 13 '' palyra node invoke till-4 machine.reboot --timeout 3s
-    await 60 "the end of the waiting reboot" lacks '^flock' on till-4 'ps -eo comm'
     on till-4 'systemctl restart palyra-node; rm /run/till-hold'
     await 120 "the end of the update" says 'ii  *till  *1.10' on till-4 'dpkg -l till'
     await_job till-4

@@ -24,7 +24,8 @@ conversion() {
     fails 7 'the change was undone' on plain 'palyra-agent manage'
     await_job plain
     on plain 'rm /etc/systemd/system/palyra-node.service.d/own.conf'
-    says 'as the user palyra-node' on plain "$(written operate 'sudo palyra-agent manage')"
+    # shellcheck disable=SC2016 # This is the text of the guide.
+    says 'as the user palyra-node' on plain "$(written operate 'sudo "$(command -v palyra-agent)" manage')"
     says "$device" device_of plain
     works_as_an_administrator plain palyra-node
     fails 1 'nothing was installed' lab enrol plain --manage till --port 'a=1;id'

@@ -6,7 +6,9 @@ set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
 : "${PALYRA_BIN:?names the directory of palyrad and palyra}"
 # `signers` and `theft` come last, because two machines then no longer trust the key with which other parts sign.
-parts=${*:-disks services patches root_jobs root_off root_bundles applications deployments pipelines upgrade
+parts=${*:-disks services patches true_checks package_jobs dnf4_updates dnf5_updates
+    inventory scanner unit_logs last_night disruptions
+    root_jobs root_off root_bundles applications deployments pipelines upgrade
     conversion migration damage half_alive failed_rotation single_rollback check_with_secret other_systems full_disk
     containers changes large_image system_files released_service package released_agent logins tools scrapes access
     contractor cuts restored site_lost signers theft}
@@ -17,6 +19,8 @@ source=$PWD
 . cluster/lib.sh
 . tests/lib.sh
 . tests/suites/week/daily.sh
+. tests/suites/week/true_checks.sh
+. tests/suites/week/knowledge.sh
 . tests/suites/week/root.sh
 . tests/suites/week/applications.sh
 . tests/suites/week/deployments.sh
@@ -34,7 +38,8 @@ lab() { "$source/cluster/lab" "$@"; }
 on() { lab shell "$1" bash -euc "$2"; } # on MACHINE SCRIPT
 stop_all() {
     local name
-    for name in filler receiver shell request forward prometheus delay tinyproxy s3 issuer vault alerts leak watching; do
+    for name in filler receiver shell request forward prometheus delay tinyproxy s3 issuer vault alerts leak \
+        watching; do
         stop $name
     done
     [ $EUID != 0 ] || lab down
