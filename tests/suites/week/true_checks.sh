@@ -134,15 +134,18 @@ m_load() {
 }
 
 true_reboot() {
-    AS_AGENT=1 reports reboot 'unknown .*without user = "root"$'
+    local other='user = "nobody"'
+    AS_AGENT=1 reports reboot 'unknown .*without user = "root"$' "$other"
     there 'm_load unpacker /tmp/libunpacked.so; mkdir /mnt/root'
     there 'm_load guest /usr/lib/libguest.so.1 -p RootDirectory=/mnt/root -p BindPaths="/usr /lib /lib64 /bin /run"'
-    reports reboot ok
+    # Release 0.4 wrote this check without a user.
+    AS_AGENT=1 reports reboot ok
     says '"rebooted": *false' job machine.reboot --set when=required
     there 'm_load web /usr/lib/libweb.so.1.2 -p ProtectSystem=strict'
     reports reboot 'warning  *a reboot is required for replaced libraries in web$'
     there 'touch /run/reboot-required'
-    AS_AGENT=1 reports reboot 'warning  *a reboot is required for /run/reboot-required; .*without user = "root"$'
+    AS_AGENT=1 reports reboot 'warning  *a reboot is required for /run/reboot-required; .*without user = "root"$' \
+        "$other"
     there 'rm /run/reboot-required'
     says '"rebooted": *true' job machine.reboot --set when=required
     reports reboot ok

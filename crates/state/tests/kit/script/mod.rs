@@ -364,32 +364,34 @@ fn begin(args: &mut Args<'_>) -> pairing::BeginAttempt {
     }
 }
 
+fn register(args: &mut Args<'_>, device: &str) -> Command {
+    let mut made = commands::register(args.world, device);
+    if args.has("slots").is_some() {
+        let [slots, each] = [args.number("slots") as u32, args.number("each") as u32];
+        let [queue, each_queue] = [args.number("queue") as u32, args.number("each_queue") as u32];
+        made = commands::limited(made, [slots, each], [queue, each_queue]);
+    }
+    if let Some(attempts) = args.has("attempts") {
+        let echo = &mut made.capabilities[0];
+        echo.max_attempts = attempts.parse().unwrap();
+        echo.backoff_ms = args.number("backoff");
+        echo.retry_on = args.has("retry_on").into_iter().collect();
+    }
+    if let Some(platform) = args.has("platform") {
+        made.platform = platform;
+    }
+    made.lost_after = lost_after(&args.text("lost_after"));
+    if let Some(twice) = args.has("twice") {
+        let again = commands::capability(&twice, nodes::Effect::Once);
+        made.capabilities.extend([again.clone(), again]);
+    }
+    made.into()
+}
+
 fn nodes_command(args: &mut Args<'_>, name: &str) -> Command {
     let device = args.text("device");
     match name {
-        "nodes.register" => {
-            let mut made = commands::register(args.world, &device);
-            if args.has("slots").is_some() {
-                let [slots, each] = [args.number("slots") as u32, args.number("each") as u32];
-                let [queue, each_queue] = [args.number("queue") as u32, args.number("each_queue") as u32];
-                made = commands::limited(made, [slots, each], [queue, each_queue]);
-            }
-            if let Some(attempts) = args.has("attempts") {
-                let echo = &mut made.capabilities[0];
-                echo.max_attempts = attempts.parse().unwrap();
-                echo.backoff_ms = args.number("backoff");
-                echo.retry_on = args.has("retry_on").into_iter().collect();
-            }
-            if let Some(platform) = args.has("platform") {
-                made.platform = platform;
-            }
-            made.lost_after = lost_after(&args.text("lost_after"));
-            if let Some(twice) = args.has("twice") {
-                let again = commands::capability(&twice, nodes::Effect::Once);
-                made.capabilities.extend([again.clone(), again]);
-            }
-            made.into()
-        }
+        "nodes.register" => register(args, &device),
         "nodes.attach" => nodes::Attach {
             device_id: args.id("device"),
             replica_id: args.number("replica"),
