@@ -132,7 +132,7 @@ fn results_are_grouped_and_decide_the_exit_code() {
         ),
         ("node invoke -l role=van echo", 2, "no node matches"),
         ("node invoke till-1", 2, "<CAPABILITY>"),
-        ("node ls -o csv", 2, "rollout results"),
+        ("job ls -o csv", 2, "rollout results"),
     ] {
         lab.run(arguments).exits(code, text);
     }
