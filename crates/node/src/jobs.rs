@@ -6,7 +6,7 @@
 //! entries, so it always fits in an Attach message.
 
 pub(crate) mod builtin;
-mod disruption;
+pub(crate) mod disruption;
 pub(crate) mod executor;
 pub(crate) mod files;
 pub(crate) mod ledger;

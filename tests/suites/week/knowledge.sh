@@ -218,6 +218,15 @@ disruptions() {
     succeeds
     says '^ii  *till  *1.10' on audit-1 'dpkg -l till'
     says 'unit=till' palyra journal --last 50 --subject "$job"
+    says '' palyra schedule create probe --cron @yearly --node audit-1 --capability service.status --input '{"unit":"till"}'
+    says '' palyra schedule run probe
+    await 60 "the schedule's job" says 'service.status.*unit=till' palyra journal --last 1 --action dispatch.submitted
+    says '' palyra schedule rm probe --yes
+    # A restart's four minutes begin after its wait.
+    set_postponement 1h
+    says '' palyra node reload audit-1
+    says 'service.restart .* 1h4m' palyra node describe audit-1
+    set_postponement 5m
 
     push_service acme-sale 1 'exec flock --shared "$PALYRA_LOCK" sh -c "until [ -e paid ]; do sleep 0.2; done" &
         exec sleep infinity'

@@ -60,9 +60,16 @@ pub(crate) fn max_postpone(owners: &NodeConfig) -> Result<Duration> {
     })
 }
 
+/// The owner's `max_postpone` now. Without a root runner, nothing can postpone a job.
+pub(crate) fn postponement_limit(data: &Path) -> Duration {
+    if Settings::of(data).is_none() {
+        return Duration::ZERO;
+    }
+    let limit = DataDir::open(data).and_then(|dir| max_postpone(&dir.config()?));
+    limit.unwrap_or(POSTPONE)
+}
+
 /// Starts the owner's `max_postpone`, for the services of one bundle or for all.
 pub(crate) fn postponement(data: &Path, bundle: Option<&str>) -> Postponement {
-    let limit = || DataDir::open(data).and_then(|it| max_postpone(&it.config()?));
-    let limit = Settings::of(data).map(|_| limit().unwrap_or(POSTPONE));
-    Postponement::new(bundle, limit.unwrap_or_default())
+    Postponement::new(bundle, postponement_limit(data))
 }

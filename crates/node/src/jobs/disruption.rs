@@ -7,12 +7,12 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
-use palyra_capability::{Action, Capability, Outcome, standard_call};
+use palyra_capability::{Action, Capability, MAX_TIMEOUT, Outcome, standard_call};
 use palyra_runner::services::{Postponement, bundle_of};
 use palyra_runner::{Activity, Settings};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::bundles::services::postponement;
+use crate::bundles::services::{postponement, postponement_limit};
 use crate::runner_client;
 
 /// The time between two looks at the locks of applications.
@@ -21,6 +21,23 @@ const LOCK_POLL: Duration = Duration::from_millis(200);
 const ACTIVITY_POLL: Duration = Duration::from_secs(2);
 /// The error code of a job that did not begin, because something postponed it.
 const POSTPONED: &str = "postponed";
+/// The functions of the standard script that interrupt a service.
+const RESTART: &str = "service_restart";
+const STOP: &str = "service_stop";
+
+/// The time that a job of this capability may take. The timeout of `service.restart` and `service.stop` limits only
+/// their program, so the wait is added. The timeout of a reboot includes the wait.
+pub(crate) fn job_timeout(data: &Path, capability: &Capability) -> Duration {
+    let Action::Program(program) = &capability.action else {
+        return capability.timeout;
+    };
+    match standard_call(&program.args) {
+        Some([function, ..]) if function == RESTART || function == STOP => {
+            MAX_TIMEOUT.min(capability.timeout + postponement_limit(data))
+        }
+        _ => capability.timeout,
+    }
+}
 
 /// A job that interrupts work on the machine.
 pub(super) struct Disruption {
@@ -51,8 +68,8 @@ impl Disruption {
         standard_call(&program.args)?;
         let (program, _) = capability.bind(program, input).ok()?;
         let (unit, is_restart) = match standard_call(&program.args)? {
-            [function, unit] if function == "service_restart" => (unit, true),
-            [function, unit] if function == "service_stop" => (unit, false),
+            [function, unit] if function == RESTART => (unit, true),
+            [function, unit] if function == STOP => (unit, false),
             _ => return None,
         };
         Some(Disruption {

@@ -22,6 +22,7 @@ use crate::config::options::Options;
 use crate::config::reload::Reload;
 use crate::config::transport::Choice;
 use crate::data_dir::DataDir;
+use crate::jobs::disruption::job_timeout;
 use crate::jobs::executor::Executor;
 use crate::mcp::{Offered, Servers};
 use crate::process::socket::{self, Answer, Question};
@@ -385,7 +386,12 @@ impl Reloader {
         machine
             .checks
             .set(checks, &on_trial, fault.map(|it| it.error.message.as_str()));
-        let announced = own.iter().map(announce).collect();
+        let announced = Vec::from_iter(own.iter().map(|capability| {
+            announce(&Capability {
+                timeout: job_timeout(self.data.dir(), capability),
+                ..capability.clone()
+            })
+        }));
         self.executor.slots.set(own);
         self.servers.set(servers, announced, &self.data);
         self.servers.publish(&self.status);

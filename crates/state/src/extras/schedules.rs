@@ -398,6 +398,9 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
         | Action::Backfill(Backfill { policy_decision, .. }) => {
             Feature::ScheduleCallerPolicy.level_if(policy_decision.is_some())
         }
+        Action::Fire(Fire { firings, .. }) if firings.iter().any(|it| !it.parameters.is_empty()) => {
+            Feature::JournalParameters.level()
+        }
         Action::Fire(Fire { firings, .. }) => Feature::OrderedChanges.level_if(
             firings
                 .iter()
@@ -479,4 +482,7 @@ pub struct Firing {
     /// Whether a deployment would undo the change of a bundle that the schedule makes. Needs feature level 6.
     #[prost(bool, tag = "11")]
     pub is_claimed: bool,
+    /// For a job or a rollout, see [`crate::dispatch::Submit::parameters`]. Needs feature level 7.
+    #[prost(string, tag = "12")]
+    pub parameters: String,
 }

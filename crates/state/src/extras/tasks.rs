@@ -243,6 +243,7 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
             });
             of_tools.fold(own, u32::max)
         }
+        Action::Append(step) if !step.parameters.is_empty() => Feature::JournalParameters.level(),
         Action::Append(step) if !step.supersedes.is_empty() => Feature::OrderedChanges.level(),
         Action::Append(step) => {
             Feature::Memory.level_if(step.memory.is_some() || step.kind > Kind::TimedOut as i32)
@@ -296,6 +297,9 @@ pub struct Append {
     /// For a job, see [`crate::dispatch::Submit::supersedes`]. Needs feature level 6.
     #[prost(message, repeated, tag = "9")]
     pub supersedes: Vec<crate::rollouts::Overlap>,
+    /// For a job, see [`crate::dispatch::Submit::parameters`]. Needs feature level 7.
+    #[prost(string, tag = "10")]
+    pub parameters: String,
 }
 
 /// Cancels a task and its current step. Actor: operator. Reply: `Done`.

@@ -125,4 +125,14 @@ pub fn samples(all: &mut Samples) {
         ..Default::default()
     };
     add(all, "shape.start.parameters", &start);
+    let firing = palyra_state::schedules::Firing {
+        parameters: "unit=till".to_owned(),
+        ..Default::default()
+    };
+    add(all, "shape.firing.parameters", &firing);
+    let step = palyra_state::tasks::Append {
+        parameters: "unit=till".to_owned(),
+        ..Default::default()
+    };
+    add(all, "shape.append.parameters", &step);
 }

@@ -127,10 +127,7 @@ impl Control {
         if submit.timeout_ms == 0 {
             submit.timeout_ms = own_timeout(&self.replica().view(), &submit);
         }
-        let describe = |state: &dyn palyra_state::Read| {
-            super::parameters::describe(state, [submit.device_id], &submit.capability, &submit.payload)
-        };
-        submit.parameters = self.replica().look(describe);
+        submit.parameters = self.replica().look(|view| super::parameters::of_job(view, &submit));
         Ok(submit)
     }
 

@@ -3,19 +3,34 @@
 //! The journal outlives the job and is exported, so it gets only values that cannot be a secret: those from a list or a
 //! range that the machine enforces, and the short texts of the standard capabilities for packages and logs.
 
+use palyra_state::dispatch::Submit;
 use palyra_state::names::{LOGS_READ, PACKAGES_UPGRADE};
+use palyra_state::rollouts::Start;
 use palyra_state::{Feature, Id, Read, cluster, limits, schemas};
 use serde_json::Value;
+
+use super::rollouts::selection::selected;
 
 /// The capabilities whose parameters with a pattern are names and durations.
 const WITH_PLAIN_TEXTS: [&str; 3] = [LOGS_READ, PACKAGES_UPGRADE, "packages.version"];
 /// A larger input is not read. Parameters are single words.
 const INPUT_MAX: usize = 4 * 1024;
 /// The most nodes of a rollout whose schemas are read.
-pub(crate) const NODES_MAX: usize = 64;
+const NODES_MAX: usize = 64;
+
+/// Describes the parameters of a job for one node.
+pub(crate) fn of_job(view: &dyn Read, job: &Submit) -> String {
+    describe(view, [job.device_id], &job.capability, &job.payload)
+}
+
+/// Describes the parameters of a rollout's jobs.
+pub(crate) fn of_rollout(view: &dyn Read, start: &Start) -> String {
+    let targets = selected(view, &start.selection).take(NODES_MAX);
+    describe(view, targets.map(|(id, _)| id), &start.capability, &start.input)
+}
 
 /// Returns `NAME=VALUE` for each enforced parameter in `input`, by the schema of the first of these nodes that has one.
-pub(crate) fn describe(
+fn describe(
     view: &dyn Read,
     nodes: impl IntoIterator<Item = Id>,
     capability: &str,

@@ -136,9 +136,7 @@ impl Control {
             start.name = text::trim(&request.name).to_lowercase();
             start.selection.max_targets = request.max_targets;
             bundles::describe(&view, &mut start);
-            let targets = selection::selected(&view, &start.selection).take(parameters::NODES_MAX);
-            start.parameters =
-                parameters::describe(&view, targets.map(|(id, _)| id), &start.capability, &start.input);
+            start.parameters = parameters::of_rollout(&view, &start);
             start.validate()?;
             preview::check_effect(&view, &start, wall_ms)?;
             // A caller that limits the number of targets has seen a preview.

@@ -12,6 +12,7 @@ use palyra_state::schedules::{self, Fire, Firing, Schedule};
 use crate::base::error::Error;
 use crate::control::Control;
 use crate::control::background::{PAUSE_MIN, log_failure};
+use crate::domains::work::parameters;
 use crate::domains::work::policy::enforce::Governed as _;
 use crate::domains::work::rollouts::bundles::downgrade;
 use crate::domains::work::rollouts::changes::order_job;
@@ -85,6 +86,10 @@ impl Control {
                 if let Some(schedules::Target::Job(job)) = &it.spec.target {
                     firing.supersedes = order_job(view, job).0;
                     firing.is_downgrade = downgrade(view, job).is_some();
+                    firing.parameters = parameters::of_job(view, job);
+                }
+                if let Some(rollout) = &it.spec.rollout {
+                    firing.parameters = parameters::of_rollout(view, rollout);
                 }
                 firing.is_claimed = super::health::claim(view, &it).is_some();
                 if let Some(principal) = Principal::of(view, &it.actor()).filter(|_| evaluator.in_force()) {

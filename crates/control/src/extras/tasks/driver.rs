@@ -17,6 +17,7 @@ use super::agent::{self, Next, Step};
 use super::{answer, history};
 use crate::base::error::Error;
 use crate::control::Control;
+use crate::domains::work::parameters;
 use crate::domains::work::policy::enforce::judge_target;
 use crate::domains::work::rollouts::changes::order_job;
 use crate::extras::models::CallSpec;
@@ -216,6 +217,7 @@ impl Control {
             policy_decision: None,
             memory: step.write.clone(),
             supersedes: Vec::new(),
+            parameters: String::new(),
         };
         let tool = spec
             .tools
@@ -225,6 +227,7 @@ impl Control {
         {
             job.payload = step.text.clone().into();
             command.supersedes = self.replica().look(|view| order_job(view, &job).0);
+            command.parameters = self.replica().look(|view| parameters::of_job(view, &job));
         }
         let is_governed =
             matches!(step.kind, Kind::Job | Kind::Run) && self.replica().look(policy::head).in_force;

@@ -254,7 +254,8 @@ fn begin(
         return tasks::start_for(txn, &start, occasion);
     }
     if let Some(template) = &it.spec.rollout {
-        let start = super::rollouts::start_of(txn, it, template, id, wall_ms);
+        let mut start = super::rollouts::start_of(txn, it, template, id, wall_ms);
+        start.parameters.clone_from(&firing.parameters);
         return Command::from(start).apply(txn).map(drop);
     }
     let mut target = it
@@ -271,6 +272,7 @@ fn begin(
             ));
         }
         job.supersedes.clone_from(&firing.supersedes);
+        job.parameters.clone_from(&firing.parameters);
         crate::teams::check_device(
             txn,
             crate::teams::limit_of(txn, txn.actor).as_ref(),

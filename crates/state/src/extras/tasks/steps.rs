@@ -131,6 +131,7 @@ fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &App
         target.policy_decision().clone_from(&command.policy_decision);
         if let Target::Job(job) = &mut target {
             job.supersedes.clone_from(&command.supersedes);
+            job.parameters.clone_from(&command.parameters);
         }
         let started = match target {
             // Call `start_run` directly, because the `StartRun` command rejects grants that belong to a task.

@@ -77,6 +77,7 @@ pub fn append(world: &World, kind: Kind) -> Append {
         policy_decision: None,
         memory: None,
         supersedes: Vec::new(),
+        parameters: String::new(),
     }
 }
 
