@@ -103,7 +103,15 @@ async fn short_lived_certificates_renew_rotate_and_recover() {
     let shown = cluster.palyra(&["device", "ls"]).ok();
     assert!(shown.out.contains("CLONE SUSPECTED"), "{}", shown.out);
     let arguments = ["device", "clear-clone", &id, "--reason", "the copy is gone"];
+    let warns = || {
+        cluster
+            .palyra(&["cluster", "status"])
+            .out
+            .contains("E3302: 1 node is suspected")
+    };
+    assert!(warns());
     let _ = cluster.palyra(&arguments).ok();
+    assert!(!warns());
     assert!(first.identity().unwrap().id.id() == id);
     restart(cluster, false);
 }

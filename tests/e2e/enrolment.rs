@@ -9,6 +9,7 @@ use palyra_node::pair::PairMethod;
 use palyra_node::{PairConfig, Paired, pair};
 use palyra_pki::enrolment::KeyFile;
 use palyra_pki::ticket::Secret;
+use palyra_tests::clock::Clock;
 use palyra_tests::lab::{Lab, wait_for};
 use palyra_tests::node::PairLog;
 use serde_json::Value;
@@ -339,4 +340,30 @@ fn pairing_again_names_the_new_device_and_how_to_revoke_the_old_one() {
     lab.ok(enrol("till", "shops.key"));
     lab.run(format!("{} --replace", enrol("till", "shops.key")))
         .exits(0, "now the device till-*palyra device revoke");
+}
+
+#[test]
+fn machine_with_a_wrong_clock_enrols_once_and_works_when_the_clock_is_right() {
+    const YEAR: i64 = 365 * 86_400;
+    let lab = lab(1);
+    lab.ok("pairing key create shops --uses 2 --approve --file shops.key");
+    for (name, seconds) in [("ahead", YEAR), ("behind", -YEAR)] {
+        let mut clock = Clock::real(lab.path()).unwrap();
+        clock.shift(seconds);
+        let mut palyra = "env".to_owned();
+        for (variable, path) in clock.environment() {
+            palyra += &format!(" {variable}='{}'", path.display());
+        }
+        let start =
+            format!("{palyra} palyra node start --data-dir {name} --name {name} --ticket-file shops.key");
+        let started = lab.sh(start);
+        clock.shift(-seconds);
+        let job = format!("node invoke {name} echo --timeout 5s");
+        if started.code == 0 {
+            lab.repeat(job, |outcome| outcome.code == 0);
+        }
+        lab.ok(format!("node stop --data-dir {name}"));
+        started.ok();
+    }
+    assert_eq!(lab.json("pairing key get shops")["used"], 2);
 }

@@ -80,7 +80,7 @@ pub struct Pair {
     folder: DataDir,
     #[command(flatten)]
     proof: Proof,
-    /// The name for this node. Default: the machine's host name
+    /// The name for this node, in which {serial} and {mac} are filled in. Default: the machine's host name
     #[arg(long)]
     name: Option<String>,
     /// Pair again even if the data directory has an identity. The machine gets a new device id
@@ -101,7 +101,7 @@ pub struct Run {
     folder: DataDir,
     #[command(flatten)]
     proof: Proof,
-    /// The name for this node, if it pairs now. Default: the machine's host name
+    /// The name for this node, if it pairs now. {serial} and {mac} are filled in. Default: the machine's host name
     #[arg(long)]
     name: Option<String>,
     #[command(flatten)]
@@ -134,7 +134,7 @@ pub struct Start {
 struct PairFirst {
     #[command(flatten)]
     proof: Proof,
-    /// The name for this node, if it pairs now. Default: the machine's host name
+    /// The name for this node, if it pairs now. {serial} and {mac} are filled in. Default: the machine's host name
     #[arg(long)]
     name: Option<String>,
 }
@@ -165,7 +165,7 @@ impl PairFirst {
         palyra_node::network::use_transport(config.options.transport.as_deref())?;
         let pairing = PairConfig {
             data_dir,
-            name: self.name,
+            name: filled(self.name)?,
             method,
             wait: global.timeout.unwrap_or(PAIR_WAIT),
             replace: false,
@@ -202,6 +202,31 @@ pub struct Install {
     /// How long the agent may take to start
     #[arg(long, value_parser = parse_duration, value_name = "DURATION", default_value = "15s")]
     start_timeout: Duration,
+    /// Internal: only checks the options and the key that the copies of an image will use
+    #[arg(long, hide = true)]
+    check_for_image: bool,
+}
+
+impl Install {
+    /// The files that the options name are in the image, so they are not read.
+    fn check_for_image(self) -> Result {
+        if let Some(template) = &self.first.name {
+            palyra_node::check_name_template(template)?;
+        }
+        let (method, _) = self.first.proof.method()?;
+        if !method.resumes() && method.key_file().is_none() {
+            let message =
+                "an image needs an enrolment key, and this text is incomplete or is a ticket for one machine";
+            return Err(Failure::usage(message, "palyra pairing key create NAME --uses N"));
+        }
+        let options = Options {
+            capabilities: Vec::new(),
+            trusted_keys: None,
+            ..self.again.given()
+        };
+        // There is no such directory, so only the options are checked.
+        Ok(palyra_node::check(&self.folder.dir().join("no-image"), &options)?)
+    }
 }
 
 #[derive(Serialize)]
@@ -243,7 +268,7 @@ pub async fn pair(global: &Global, pair: Pair) -> Result {
     }
     let config = PairConfig {
         data_dir: pair.folder.dir(),
-        name: pair.name,
+        name: filled(pair.name)?,
         method,
         wait,
         replace: pair.replace,
@@ -293,7 +318,7 @@ pub async fn run(
         palyra_node::network::use_transport(options.transport.as_deref())?;
         let config = PairConfig {
             data_dir: data_dir.clone(),
-            name: run.name,
+            name: filled(run.name)?,
             method,
             wait: global.timeout.unwrap_or(PAIR_WAIT),
             replace: false,
@@ -326,6 +351,11 @@ pub async fn run(
         .await
         .map_err(|error| file.explain(error))?;
     Ok(())
+}
+
+/// The value of `--name`, with this machine's serial number and MAC address filled in.
+fn filled(name: Option<String>) -> Result<Option<String>> {
+    Ok(name.as_deref().map(palyra_node::fill_name).transpose()?)
 }
 
 /// The replica addresses given with `--endpoint`.
@@ -455,6 +485,9 @@ struct InstalledView {
 
 /// Installs the agent as a service that starts at boot.
 pub async fn install(global: &Global, install: Install) -> Result {
+    if install.check_for_image {
+        return install.check_for_image();
+    }
     service::check_install()?;
     let first = install
         .first

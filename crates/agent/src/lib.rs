@@ -103,7 +103,8 @@ pub enum Verb {
     /// Let the cluster manage services, logs, updates and reboots here. The agent becomes unprivileged
     #[cfg(target_os = "linux")]
     #[command(
-        after_help = "Example:\n  palyra node manage --units till,cups\n  palyra node manage\n\n\
+        after_help = "Example:\n  palyra node manage --units till,cups\n  palyra node manage\n  \
+        palyra node manage --owner \"$(cat owner-key.pub)\" --audience shops\n\n\
         Run it as root, on a paired machine with systemd. The node keeps its identity.\n\
         Without --units, it installs only the root runner, for your own capabilities with `user`."
     )]

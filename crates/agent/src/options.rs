@@ -126,6 +126,11 @@ pub(crate) struct Relaunch {
 }
 
 impl Relaunch {
+    /// The given options alone.
+    pub(crate) fn given(self) -> Options {
+        self.offer.options()
+    }
+
     /// Merges the options: loads those saved in `dir`, drops the ones in `--forget`, then applies the given ones.
     ///
     /// Fails if the directory does not exist.

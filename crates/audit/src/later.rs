@@ -268,6 +268,9 @@ fn meaning_of_other(action: &str) -> Meaning {
         ("identity", "device_renamed") => {
             "rename these nodes again, because policies and secrets match names"
         }
+        ("identity", "device_replaced") => {
+            "replace the same machines again, which moves their settings and schedules: palyra node replace OLD NEW"
+        }
         ("identity", "rotation_requested") => {
             "the former keys of these devices work again until the new ones connect; revoke a device whose key leaked"
         }

@@ -55,7 +55,7 @@ pub use store::{Files, Installed, Store};
 pub use system_file::SystemFile;
 pub use template::{Syntax, Template, Variable, with_settings};
 pub use trial::{Failure, Trial};
-pub use trust::{Trust, Verified};
+pub use trust::{Choices, Trust, Verified};
 
 /// Returns the SHA-256 digest of `bytes` as 64 lower-case hex characters.
 #[must_use]

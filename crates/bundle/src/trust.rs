@@ -3,6 +3,7 @@
 //! Invariants: a name needs at least one signature; a key counts once, however often it is listed or has signed; an
 //! invalid list is refused as a whole, so a typo never lowers a requirement.
 
+mod choices;
 mod grants;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use std::path::Path;
 use serde::Deserialize;
 use toml::Spanned;
 
+pub use self::choices::Choices;
 use self::grants::{Grants, Need, PathPattern};
 use crate::names::is_word;
 use crate::{AGENT, Error, Head, KEYS, Manifest, PublicKey, Result, SIGNATURES_MAX, Signature, code};
@@ -23,6 +25,7 @@ struct List {
     key: Vec<Entry>,
     #[serde(default)]
     signatures: BTreeMap<String, Spanned<usize>>,
+    machine: Option<Choices>,
 }
 
 #[derive(Deserialize)]
@@ -119,6 +122,7 @@ impl Pattern {
 pub struct Trust {
     signers: Vec<Signer>,
     required: Vec<(Pattern, usize)>,
+    choices: Option<Choices>,
 }
 
 /// A manifest that enough trusted keys have signed. It dereferences to the [`Manifest`].
@@ -185,7 +189,10 @@ impl Trust {
             let line = text.get(..span.start).unwrap_or_default().matches('\n').count() + 1;
             Error::new(code::TRUST, format!("line {line}: {why}"))
         };
-        let mut trust = Trust::default();
+        let mut trust = Trust {
+            choices: list.machine,
+            ..Trust::default()
+        };
         for entry in list.key {
             let Entry {
                 public_key, bundles, ..
@@ -233,6 +240,23 @@ impl Trust {
     #[must_use]
     pub fn entry_for(key: &PublicKey, manifest: &Manifest) -> String {
         Trust::entry(key, &manifest.name) + &grants::lines_for(manifest)
+    }
+
+    /// The owner's other choices, if the list has them.
+    #[must_use]
+    pub fn choices(&self) -> Option<&Choices> {
+        self.choices.as_ref()
+    }
+
+    /// Describes each entry for a person: the key's fingerprint, the bundles that it may sign, and its grants.
+    #[must_use]
+    pub fn describe_signers(&self) -> Vec<String> {
+        let describe = |signer: &Signer| {
+            let names = Vec::from_iter(signer.patterns.iter().map(|pattern| pattern.0.as_str()));
+            let words = [signer.key.fingerprint(), names.join(",")].into_iter();
+            Vec::from_iter(words.chain(signer.grants.words())).join(" ")
+        };
+        self.signers.iter().map(describe).collect()
     }
 
     /// Whether the list has no keys.

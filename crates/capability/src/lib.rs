@@ -8,6 +8,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod builtin;
+pub mod choices;
 pub mod exec;
 mod files;
 pub mod health;

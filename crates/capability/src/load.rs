@@ -116,7 +116,7 @@ fn usable_entries(path: &Path, faults: &mut Vec<Fault>) -> Result<Vec<(usize, En
     Ok(all)
 }
 
-fn parse(path: &Path, text: &str) -> Result<Vec<(usize, Entry)>> {
+pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<(usize, Entry)>> {
     let parsed: File = toml::from_str(text).map_err(|error| {
         let line = error.span().map_or(1, |span| line_of(text, span.start));
         let mut cause = palyra_host::text::explain(error.message(), text, error.span());
@@ -147,7 +147,11 @@ pub(super) struct Names(BTreeSet<String>);
 
 impl Names {
     pub(super) fn new() -> Names {
-        Names(builtins().into_iter().map(|capability| capability.name).collect())
+        Names::of(&builtins())
+    }
+
+    pub(super) fn of(all: &[Capability]) -> Names {
+        Names(all.iter().map(|capability| capability.name.clone()).collect())
     }
 
     /// Validates an entry, and checks that its name is unique and the total is within the limit.

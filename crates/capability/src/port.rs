@@ -10,7 +10,7 @@ use serde::Deserialize;
 use super::{Action, Builtin, Capability, Entry, builtin, parse_duration};
 
 /// The start of the name of a port's capability.
-pub(super) const PREFIX: &str = "port:";
+pub const PREFIX: &str = "port:";
 
 /// A TCP port that the machine's owner lets operators connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -27,7 +27,15 @@ fn definitions() -> Table {
         .expect("standard.toml is valid")
 }
 
-fn takes_unit(name: &str) -> bool {
+/// The names of all standard capabilities.
+#[must_use]
+pub fn names() -> Vec<String> {
+    definitions().keys().cloned().collect()
+}
+
+/// Whether the standard capability of this name needs a list of units.
+#[must_use]
+pub fn takes_unit(name: &str) -> bool {
     name.starts_with("service.") || name == LOGS_READ
 }
 
@@ -67,6 +75,17 @@ pub fn log_unit(program: &Program) -> Option<&str> {
     match standard_call(&program.args)? {
         [function, unit, ..] if function == "logs_read" => Some(unit),
         _ => None,
+    }
+}
+
+/// The units that a standard capability accepts, in each spelling. None for any other capability.
+#[must_use]
+pub fn units(capability: &Capability) -> &[String] {
+    match (&capability.action, &capability.params) {
+        (Action::Program(program), Some(params)) if standard_call(&program.args).is_some() => {
+            params.choices("unit")
+        }
+        _ => &[],
     }
 }
 
@@ -170,7 +189,6 @@ pub(super) fn expand(mut given: Entry, name: &str) -> Result<Entry, String> {
 }
 
 /// The text of a capability file that enables each standard capability whose name is not `taken`.
-#[cfg(target_os = "linux")]
 pub fn file(units: &[String], taken: &[String]) -> Result<String, String> {
     spellings("", units)?;
     let mut text = "# `palyra-agent manage --units` replaces this file.\n".to_owned();

@@ -4,6 +4,7 @@
 //! only the targets that its preview showed.
 
 pub(crate) mod editor;
+mod fields;
 pub(crate) mod input;
 mod results;
 pub(crate) mod rollout;

@@ -134,6 +134,7 @@ impl Bundles {
         options: &Options,
         keys: Keys,
         own: &[Capability],
+        unusable_choices: &[String],
     ) -> (Vec<Capability>, Vec<BundleStatus>) {
         let worker = match &options.worker {
             Some(file) => Config::read(file).ok(),
@@ -146,6 +147,11 @@ impl Bundles {
         let mut offered = BTreeSet::new();
         for bundle in all.iter_mut().filter(|bundle| !bundle.version.is_empty()) {
             match offer.add_installed(&self.store, &bundle.name) {
+                // The version is not reported then, so no deployment counts the machine as current.
+                Ok(_) if bundle.name == palyra_bundle::KEYS && !unusable_choices.is_empty() => {
+                    let causes = unusable_choices.join("; ");
+                    bundle.problem = format!("its choices are in effect, except for {causes}");
+                }
                 Ok(entries) => {
                     added.extend(entries);
                     offered.insert(bundle.name.clone());

@@ -4,10 +4,12 @@
 //! two readings agree, so a value that comes and goes causes no log entry; a failed report never ends the session.
 
 mod addresses;
+pub(crate) mod choices;
 mod excerpts;
 mod hardware;
 mod inventory;
 pub(crate) mod machine;
+pub(crate) mod name;
 #[cfg(test)]
 mod tests;
 pub(crate) mod usage;

@@ -39,6 +39,7 @@ pub use config::lost_after::parse_lost_after;
 pub use config::options::{Options, remember_too, remembered};
 pub use config::transport::Choice;
 pub use data_dir::DataDir;
+pub use facts::name::{check_name_template, fill_name};
 pub use identity::pair::{self, PairConfig, PairEvent, PairMethod, PairUi, Paired, pair};
 pub use network::seeds::replicas_at;
 pub use palyra_host::error::{Error, Kind, Result};

@@ -1,10 +1,8 @@
 //! The root runner's own copies of bundles: those with a `user`, services or system files, the agent's, and lists of
 //! trusted keys.
 //!
-//! Invariants: the runner checks signatures, digests and the order of versions itself; a list of keys replaces the
-//! present one only if both lists accept its signatures, and never a newer one.
+//! Invariant: the runner checks signatures, digests and the order of versions itself.
 
-use std::fs;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -13,15 +11,14 @@ use std::time::Duration;
 
 use palyra_bundle::life::switch;
 use palyra_bundle::{
-    AGENT, CAPABILITIES_FILE, Delivery, Error, Files, HEAD_MAX, Head, Installed, KEYS, KEYS_FILE, Trust,
-    Verified, code, explain, platform,
+    AGENT, CAPABILITIES_FILE, Delivery, Error, Files, HEAD_MAX, Head, Installed, KEYS, Trust, Verified, code,
+    explain, platform,
 };
 use palyra_capability::sys::protected::check_owner;
 use palyra_capability::{self as capability, Action};
-use palyra_host::files::{self, Folder, Mode};
 
 use super::steps::{self, Refusal};
-use super::{Activate, Request, Settings, data, secrets, serve, store, system, system_files};
+use super::{Activate, Request, Settings, data, keys, secrets, serve, store, system, system_files};
 use crate::containers::Container;
 
 /// Checks that the owner's list, as it is now, lets the bundle's signers act as root.
@@ -82,7 +79,7 @@ pub(super) fn install(
         }
         let staged = store().installed(&name, &copy);
         match name.as_str() {
-            KEYS => replace_keys(&settings.trusted_keys, &new, &staged.dir)?,
+            KEYS => keys::replace(settings, &new, &staged.dir)?,
             AGENT => try_runner(&staged.dir.join(AGENT))
                 .map_err(|why| unusable(format!("it does not work as the runner: {why}")))?,
             _ => {
@@ -161,29 +158,4 @@ fn try_runner(program: &Path) -> io::Result<()> {
         .contains(r#""outcome":"succeeded""#)
         .then_some(())
         .ok_or(io::Error::other("it gave no response"))
-}
-
-fn replace_keys(list: &Path, new: &Verified, dir: &Path) -> palyra_bundle::Result<()> {
-    let refuse = |why: &str| Error {
-        next: "pack a newer version, signed by the present and the new keys".to_owned(),
-        ..Error::new(
-            code::TRUST,
-            format!("the trusted keys are unchanged, because {why}"),
-        )
-    };
-    match store().highest(KEYS)? {
-        // The owner may have edited the list since, so a repeated installation leaves it alone.
-        Some(highest) if highest == new.version => return Ok(()),
-        Some(highest) if highest > new.version => {
-            return Err(refuse("an older list could bring back a withdrawn key"));
-        }
-        _ => {}
-    }
-    let file = dir.join(KEYS_FILE);
-    // This proves that somebody has the new keys, so a mistyped key cannot lock everyone out.
-    let proof = Trust::read(&file)?.verify_for_root(new.head());
-    proof.map_err(|error| refuse(&format!("the new list refuses its own bundle: {}", error.message)))?;
-    let written =
-        fs::read(&file).and_then(|text| files::replace(list, &text, Mode::Initial(0o644), Folder::Any));
-    written.map_err(|error| Error::io("write", list, &error))
 }

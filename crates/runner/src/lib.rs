@@ -20,6 +20,8 @@ mod guard;
 #[cfg(target_os = "linux")]
 mod import;
 #[cfg(target_os = "linux")]
+mod keys;
+#[cfg(target_os = "linux")]
 pub mod ledger;
 #[cfg(target_os = "linux")]
 mod log_stream;
@@ -42,10 +44,10 @@ mod units;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use palyra_bundle::{Delivery, Installed, Manifest, Store};
+use palyra_bundle::{Choices, Delivery, Installed, Manifest, Store, Trust};
 pub use palyra_capability::DEFINITIONS;
 use palyra_capability::sys::protected::{check_not_owned_by, check_owner};
-use palyra_capability::{Capability, Program, RunAs};
+use palyra_capability::{Capability, Fault, Program, RunAs};
 use serde::{Deserialize, Serialize};
 
 /// Only root and the agent's group can connect.
@@ -149,6 +151,19 @@ impl Settings {
     /// All capability files that the runner reads.
     pub fn files(&self) -> Vec<PathBuf> {
         with_definitions(self.capabilities.clone())
+    }
+
+    /// The choices in the owner's list, if it has any and only root can change it. Blocks.
+    pub fn choices(&self) -> Option<Choices> {
+        check_owner(&self.trusted_keys, "root").ok()?;
+        Trust::read(&self.trusted_keys).ok()?.choices().cloned()
+    }
+
+    /// Adds the capabilities of the owner's choices to those that were loaded from files. Blocks.
+    pub fn add_chosen(&self, all: &mut Vec<Capability>, faults: &mut Vec<Fault>) {
+        if let Some(choices) = self.choices() {
+            palyra_capability::choices::add(&choices, &self.trusted_keys, all, faults);
+        }
     }
 }
 
@@ -322,7 +337,7 @@ fn predict(user: &RunAs, program: &Program) -> Result<(), String> {
     let settings = Settings::read()?;
     if let Some(bundle) = &user.bundle {
         return copy_of(bundle).and_then(|_| check_owner(Path::new(STORE), &user.name));
-    } else if !settings.files().contains(&user.file) {
+    } else if user.file != settings.trusted_keys && !settings.files().contains(&user.file) {
         return Err(format!(
             "the root runner does not read {}; move the entry to {DEFINITIONS}",
             user.file.display()

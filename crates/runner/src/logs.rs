@@ -118,7 +118,8 @@ impl SharedUnits {
     pub(super) fn read(settings: &Settings) -> SharedUnits {
         let mut files = settings.files();
         files.retain(|file| check_owner(file, "root").is_ok());
-        let (capabilities, _) = load_usable(&files);
+        let (mut capabilities, mut faults) = load_usable(&files);
+        settings.add_chosen(&mut capabilities, &mut faults);
         let entry = capabilities
             .iter()
             .find(|capability| capability.name == LOGS_READ);

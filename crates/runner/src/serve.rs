@@ -200,7 +200,10 @@ fn find(settings: &Settings, request: &Run) -> std::result::Result<Definition, S
             .is_ok()
     });
     let name = &request.capability;
-    let (mut all, faults) = capability::load_usable(&files);
+    let (mut all, mut faults) = capability::load_usable(&files);
+    if request.bundle.is_none() {
+        settings.add_chosen(&mut all, &mut faults);
+    }
     let entry = all.iter().find(|capability| capability.name == *name);
     let listed_units = entry.map_or(&[][..], standard::log_units).to_vec();
     if name == standard::LOGS_READ {

@@ -79,6 +79,7 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::identity_recover_device("identity.recover_device")]
 #[bench::identity_clear_clone("identity.clear_clone")]
 #[bench::identity_rename_device("identity.rename_device")]
+#[bench::identity_replace_device("identity.replace_device")]
 #[bench::identity_set_policy("identity.set_policy")]
 #[bench::pairing_mint_code("pairing.mint_code")]
 #[bench::pairing_revoke_code("pairing.revoke_code")]

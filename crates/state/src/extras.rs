@@ -31,6 +31,7 @@ pub(crate) const EXTRAS: &[Extra] = &[
     notify::hooks::EXTRA,
     config::hooks::EXTRA,
     history::EXTRA,
+    crate::identity::replacement::EXTRA,
     crate::health::EXTRA,
     crate::failures::EXTRA,
     crate::inventory::EXTRA,
@@ -131,7 +132,17 @@ pub(crate) fn teams_for_schedule(r: &dyn Read, name: &str) -> Option<Teams> {
     schedules::teams::teams_needed(r, schedules::schedule(r, name)?)
 }
 
+pub(crate) use schedules::replacement::on_device_replaced;
 pub(crate) use schedules::teams::of_teams_on as schedules_of_teams_on;
+
+/// The names of the schedules that start jobs on this one device, each with whether it is paused.
+#[must_use]
+pub fn scheduled_on(r: &dyn Read, device_id: crate::Id) -> Vec<(String, bool)> {
+    let found = schedules::of_device(r, device_id).into_iter();
+    found
+        .map(|schedule| (schedule.name, !schedule.paused.is_empty()))
+        .collect()
+}
 
 /// The inputs of the schedules that install a bundle.
 pub(crate) fn scheduled_inputs(r: &dyn Read) -> Vec<bytes::Bytes> {

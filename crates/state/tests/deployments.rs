@@ -15,7 +15,7 @@ use crate::rollouts::fleet::Fleet;
 use crate::script::parse;
 
 /// Connected nodes, the versions 1 to 3 of `shop`, and the operator `ann`.
-fn shops(size: usize) -> Fleet {
+pub(crate) fn shops(size: usize) -> Fleet {
     let mut fleet = Fleet::of(size);
     fleet.offer(INSTALL);
     ["1", "2", "3"]

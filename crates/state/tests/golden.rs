@@ -97,6 +97,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     kit::labels::samples(&mut all);
     kit::schemas::samples(&mut all);
     kit::inventory::samples(&mut all);
+    kit::replacement::samples(&mut all);
     kit::files::samples(&mut all);
     vault::samples(&mut all);
     for extra in kit::EXTRAS {

@@ -42,6 +42,7 @@ mod placement;
 mod ports;
 mod props;
 mod public_address;
+mod replacement;
 mod replay;
 mod requests;
 mod rights;

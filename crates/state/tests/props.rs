@@ -82,6 +82,7 @@ fn play_in(mut world: World, steps: &[Step]) -> World {
         crate::kit::labels::step(&mut world, step.actor);
         crate::kit::schemas::step(&mut world, step.actor);
         crate::kit::inventory::step(&mut world, step.actor);
+        crate::kit::replacement::step(&mut world, step.actor);
         crate::kit::files::step(&mut world, step.actor);
         for extra in EXTRAS.iter().filter(|extra| steps.len() % 8 == extra.histories) {
             (extra.step)(&mut world, step.kind);

@@ -58,6 +58,11 @@ impl Replica {
         self.index = world.index;
     }
 
+    /// A random history may rise above a release's level. A real cluster rises only when no replica has that release.
+    fn is_above(&self, level: u32) -> bool {
+        palyra_state::cluster::cluster(&self.state).is_some_and(|cluster| cluster.feature_level > level)
+    }
+
     fn hash(&self) -> String {
         state_hash(&self.state).to_string()[..HASH_DIGITS].to_owned()
     }
@@ -92,10 +97,7 @@ fn released_log_replays_to_the_same_state_hashes() {
                 replica = Replica::default();
                 continue;
             };
-            // A random history may rise above the release's level, which a replica of that release never serves.
-            if palyra_state::cluster::cluster(&replica.state)
-                .is_some_and(|cluster| cluster.feature_level > level)
-            {
+            if replica.is_above(level) {
                 continue;
             }
             let at = at.parse().unwrap();
@@ -105,6 +107,9 @@ fn released_log_replays_to_the_same_state_hashes() {
                 continue;
             }
             let (command, applied) = replica.apply(at, &from_hex(entry));
+            if replica.is_above(level) {
+                continue;
+            }
             assert_eq!(
                 replica.hash(),
                 hash,

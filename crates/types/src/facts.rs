@@ -60,9 +60,31 @@ pub const INVENTORY: &str = "inventory";
 /// The fact that lists the machine's MAC addresses, separated by spaces.
 pub const MAC: &str = "mac";
 
+/// The fact with the audience in the owner's list of trusted keys.
+pub const AUDIENCE: &str = "audience";
+/// The fact that lists the units which the owner has opened to a standard capability.
+pub const UNITS: &str = "units";
+/// The fact that lists the directories which the owner has opened for copies.
+pub const DIRECTORIES: &str = "directories";
+/// The fact that describes the entries of the owner's list of trusted keys.
+pub const SIGNERS: &str = "signers";
+/// The facts about the owner's choices. They do not count towards `limits::FACTS_BYTES`.
+pub const CHOICES: [&str; 4] = [AUDIENCE, DIRECTORIES, SIGNERS, UNITS];
+/// The size of each of [`CHOICES`] in bytes, which is enough for about eight signers.
+pub const CHOICE_MAX: usize = 1024;
+
 /// The facts that only clusters from feature level 7 store. Earlier releases took `fact.NAME` with these names for a
 /// label, so on a node with such a label, a selector still means the label.
-pub const ADDED_NAMES: [&str; 4] = ["disk_size", INVENTORY, MAC, "serial"];
+pub const ADDED_NAMES: [&str; 8] = [
+    AUDIENCE,
+    DIRECTORIES,
+    "disk_size",
+    INVENTORY,
+    MAC,
+    "serial",
+    SIGNERS,
+    UNITS,
+];
 
 /// The fact among [`ADDED_NAMES`] that a name in a selector means, without [`PREFIX`].
 #[must_use]

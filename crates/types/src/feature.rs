@@ -154,6 +154,10 @@ features! {
     LogStreams = 7,
     /// The journal rows of jobs and rollouts have the parameters that machines enforce.
     JournalParameters = 7,
+    /// A deployment may keep the owner's list of trusted keys, and the facts about its choices have their own limits.
+    OwnerChoices = 7,
+    /// The devices that are suspected of being cloned are indexed.
+    SuspectedClones = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

@@ -96,7 +96,7 @@ pub async fn run(global: &Global, run: Run, role: Role, yes: bool) -> Result {
     if !is_paired {
         let config = PairConfig {
             data_dir: data_dir.clone(),
-            name: run.name,
+            name: super::filled(run.name)?,
             method,
             wait: global.timeout.unwrap_or(PAIR_WAIT),
             replace: false,

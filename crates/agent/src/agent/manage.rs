@@ -25,10 +25,19 @@ pub struct Manage {
     /// Let the cluster copy files to and from this directory, which is created if it is missing
     #[arg(long, value_name = "DIR")]
     files: Option<std::path::PathBuf>,
+    /// The text of your SSH public key. It may sign anything for this machine, and can change all its choices later
+    #[arg(long, value_name = "KEY")]
+    owner: Option<String>,
+    /// With --owner: the group of machines that share one signed file of choices. NAME@VERSION refuses older versions
+    /// of that file. Default: fleet
+    #[arg(long, value_name = "NAME", requires = "owner")]
+    audience: Option<String>,
+    /// Only check the options, on any machine and as any user
+    #[arg(long)]
+    dry_run: bool,
 }
 
 pub(crate) async fn run(global: &Global, options: Manage) -> Result {
-    manage::check_machine()?;
     let units = options.units.map(|lists| {
         let all = lists
             .iter()
@@ -39,6 +48,21 @@ pub(crate) async fn run(global: &Global, options: Manage) -> Result {
                 .map(str::to_owned),
         )
     });
+    let owner = options
+        .owner
+        .map(|key| manage::Owner::parse(&key, options.audience.as_deref()));
+    let offered = manage::Offered {
+        units,
+        ports: options.port,
+        files: options.files,
+        owner: owner.transpose()?,
+    };
+    if options.dry_run {
+        offered.check()?;
+        note("the options are valid; nothing was changed");
+        return Ok(());
+    }
+    manage::check_machine()?;
     let config = StartConfig {
         data_dir: options.folder.existing().dir(),
         program: std::env::current_exe().unwrap_or_default(),
@@ -46,12 +70,13 @@ pub(crate) async fn run(global: &Global, options: Manage) -> Result {
         replicas: Vec::new(),
         wait: global.timeout.unwrap_or(2 * START_WAIT),
     };
-    let offered = manage::Offered {
-        units,
-        ports: options.port,
-        files: options.files,
-    };
     let done = manage::manage(config, &offered).await?;
+    if let Some(list) = done.kept_choices.as_ref().filter(|_| offered.owner.is_some()) {
+        note(&format!(
+            "warning: {} has the owner's choices already, and they stay as they are",
+            list.display()
+        ));
+    }
     if !done.demoted.is_empty() {
         let (names, user) = (done.demoted.join(", "), &done.user);
         note(&format!(

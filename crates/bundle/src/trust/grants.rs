@@ -15,6 +15,27 @@ pub(super) struct Grants {
     pub(super) paths: Option<Vec<PathPattern>>,
 }
 
+impl Grants {
+    /// A word for each grant, such as `root` or `paths=/etc/hosts`.
+    pub(super) fn words(&self) -> Vec<String> {
+        let list = |name: &str, patterns: &[PathPattern]| {
+            let texts = Vec::from_iter(patterns.iter().map(|pattern| pattern.0.as_str()));
+            format!("{name}={}", texts.join(","))
+        };
+        let all = [
+            self.root.then(|| {
+                self.paths
+                    .as_ref()
+                    .map_or("root".to_owned(), |paths| list("paths", paths))
+            }),
+            self.services.then(|| "services".to_owned()),
+            self.containers.then(|| "containers".to_owned()),
+            (!self.devices.is_empty()).then(|| list("devices", &self.devices)),
+        ];
+        all.into_iter().flatten().collect()
+    }
+}
+
 /// An absolute path, which may have wildcards. It also covers everything below it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PathPattern(glob::Pattern);

@@ -175,6 +175,7 @@ async fn show(client: &Client, out: Out, device: String) -> Result {
         ),
         ("revoked", revoked),
         ("reason", view.reason.clone()),
+        ("replaced by", view.replaced_by.clone()),
         ("removed", removed),
         ("certificates", certificates.join("\n")),
         ("renewals", renewals),
@@ -211,6 +212,8 @@ view! {
         paired_by_token: String,
         revoked_at: Moment = Moment(info.revoked_at_ms),
         revoked_by: String,
+        #[serde(skip_serializing_if = "String::is_empty")]
+        replaced_by: String,
         reason: String,
         removed_at: Moment = Moment(info.removed_at_ms),
         removed_by: String,

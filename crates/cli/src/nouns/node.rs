@@ -11,6 +11,7 @@ mod label;
 mod proxy;
 mod reload;
 mod rename;
+mod replace;
 mod upgrade;
 pub(crate) mod view;
 
@@ -106,6 +107,11 @@ pub(crate) enum Verb {
             01J9ZKWM3V3BQ0YH5B7RF4X2CN web-1-old"
     )]
     Rename(rename::Rename),
+    /// Revoke a machine, and give its name, labels, team, settings, secrets and schedules to a new one
+    #[command(after_help = "Example:\n  palyra node replace till-4 pf3k7y2m --dry-run\n  \
+            palyra node replace till-4 pf3k7y2m --reason \"water damage\"\n\n\
+            Exit code 12: the machine is replaced, but a replica has not confirmed the revocation yet.")]
+    Replace(replace::Replace),
     /// Remove a node whose device is revoked. The same as `palyra device remove`
     #[command(after_help = "Example:\n  palyra node rm web-2 --revoke --reason \"scrapped\"")]
     Rm(revoke::Remove),
@@ -232,6 +238,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Unsilence(it) => health::unsilence(global, client, it).await?,
         Verb::Silences => health::silences(client, out).await?,
         Verb::Rename(rename) => rename::run(global, client, rename).await?,
+        Verb::Replace(it) => replace::run(global, client, it).await?,
         Verb::Rm(remove) => revoke::remove(global, client, remove).await?,
         Verb::Label(change) => label::change(global, client, &change).await?,
         Verb::Labels(count) => label::count(client, out, count).await?,

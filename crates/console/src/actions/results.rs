@@ -5,7 +5,7 @@ use palyra_proto::access::v1::{CreateTokenResponse, RemoveOperatorResponse, Stop
 use palyra_proto::bulk::v1::{BulkResponse, BulkResult};
 use palyra_proto::dispatch::v1::InvokeResponse;
 use palyra_proto::enrolment::v1::{CreateKeyResponse, RevokeKeyResponse};
-use palyra_proto::node::v1::RevokeDeviceResponse;
+use palyra_proto::node::v1::{ReplaceDeviceResponse, RevokeDeviceResponse};
 use palyra_proto::notify::v1::{ReceiverChange, TestReceiverResponse};
 use palyra_proto::pairing::v1::{CodeInfo, MintPinResponse, MintTicketResponse};
 
@@ -29,6 +29,8 @@ pub(super) enum Then {
     KeyDevices,
     /// Lists the secrets that a revoked or removed machine may know. Without any, redirects like `Back`.
     Revoked,
+    /// Like `Revoked`, and also shows the warnings about a replacement.
+    Replaced,
     Token,
     /// Shows a receiver's new signing secret and the warnings about the change. Without either, redirects like `Back`.
     Receiver,
@@ -81,6 +83,10 @@ impl Then {
             Then::Revoked => match decode::<RevokeDeviceResponse>(answer)?.secrets_to_rotate {
                 secrets if secrets.is_empty() => return back(&action.back(given)),
                 secrets => vec![to_rotate(&secrets)],
+            },
+            Then::Replaced => match replaced(decode(answer)?) {
+                sections if sections.is_empty() => return back(&action.back(given)),
+                sections => sections,
             },
             Then::Token => {
                 let made: CreateTokenResponse = decode(answer)?;
@@ -172,6 +178,15 @@ fn stopped(answer: &RemoveOperatorResponse) -> Section {
     let total = count(answer.stopped_count().into(), "record");
     Section::table("Stopped", &["Kind", "Id", "Detail~", "Outcome"], rows)
         .aside(vec![text(total), link("security", "Back to Security")])
+}
+
+fn replaced(done: ReplaceDeviceResponse) -> Vec<Section> {
+    let warnings = done.warnings.iter().map(|warning| problem("warn", warning, ""));
+    let mut sections = Vec::from_iter(attention(warnings));
+    if !done.secrets_to_rotate.is_empty() {
+        sections.push(to_rotate(&done.secrets_to_rotate));
+    }
+    sections
 }
 
 fn to_rotate(secrets: &[String]) -> Section {

@@ -1,156 +1,13 @@
 //! The definitions of all console actions, one [`Action`] constant each.
 
+use super::fields::{
+    BACKUP_EVERY, BACKUP_KEEP, BACKUP_TARGET, BACKUP_TRIAL, CODE_LIFE, KEY_EPHEMERAL, KEY_EXTENSION,
+    KEY_LABELS, KEY_LIFE, KEY_NAME, KEY_TEAM, KEY_USES, LOG_LEVEL, LOG_LEVEL_TTL, LOGIN_DIGITS, LOGIN_LIFE,
+    LOGIN_ROLE, MACHINE_NAME, MEMORY_TTL, PRIORITY, REASON, ROLE, SCOPE, SILENCE_TIME, TOKEN_LIFE, WHY,
+};
 use super::results::Then;
 use super::targets::Target;
 use super::{Action, Damage, Input};
-
-const REASON: Input = Input::Optional("reason", "Reason (recorded in the journal)");
-const WHY: Input = Input::Required("reason", "Reason (recorded in the journal)");
-const MACHINE_NAME: Input = Input::Optional("device_name", "Name of the machine");
-const SILENCE_TIME: Input = Input::Choice(
-    "duration_ms",
-    "For",
-    &[
-        ("7200000", "two hours"),
-        ("86400000", "a day"),
-        ("604800000", "a week"),
-    ],
-);
-const CODE_LIFE: Input = Input::Choice(
-    "ttl_ms",
-    "Valid for",
-    &[
-        ("600000", "10 minutes"),
-        ("3600000", "an hour"),
-        ("86400000", "a day"),
-    ],
-);
-const KEY_LIFE: Input = Input::Choice(
-    "ttl_ms",
-    "Valid for",
-    &[
-        ("7776000000", "90 days"),
-        ("86400000", "a day"),
-        ("604800000", "a week"),
-        ("31536000000", "a year"),
-    ],
-);
-const KEY_EXTENSION: Input = Input::Choice(
-    "ttl_ms",
-    "Valid for",
-    &[
-        ("", "as before"),
-        ("604800000", "a week from now"),
-        ("7776000000", "90 days from now"),
-        ("31536000000", "a year from now"),
-    ],
-);
-const KEY_NAME: Input = Input::Required("name", "Name");
-const KEY_USES: Input = Input::Required("uses", "Number of machines");
-const KEY_LABELS: Input = Input::Pairs("labels", "Labels, such as site=brno,role=till");
-const KEY_TEAM: Input = Input::Optional("team", "Team");
-const KEY_EPHEMERAL: Input = Input::Choice(
-    "ephemeral_ms",
-    "Remove a machine that is offline",
-    &[
-        ("", "never"),
-        ("3600000", "for an hour"),
-        ("86400000", "for a day"),
-        ("2592000000", "for 30 days"),
-    ],
-);
-const TOKEN_LIFE: Input = Input::Choice(
-    "ttl_ms",
-    "Valid for",
-    &[("3600000", "an hour"), ("43200000", "12 hours")],
-);
-const MEMORY_TTL: Input = Input::Choice(
-    "ttl_ms",
-    "Keep",
-    &[
-        ("", "until it is deleted"),
-        ("86400000", "for a day"),
-        ("2592000000", "for 30 days"),
-    ],
-);
-const ROLE: Input = Input::Choice(
-    "role",
-    "Role",
-    &[("viewer", "viewer"), ("operator", "operator"), ("admin", "admin")],
-);
-const LOGIN_ROLE: Input = Input::Choice(
-    "role",
-    "Role",
-    &[
-        ("", "same as this session"),
-        ("viewer", "viewer"),
-        ("operator", "operator"),
-        ("admin", "admin"),
-    ],
-);
-const LOGIN_LIFE: Input = Input::Choice(
-    "ttl_ms",
-    "Valid for",
-    &[
-        ("43200000", "this session, 12 hours at most"),
-        ("3600000", "an hour"),
-    ],
-);
-const LOGIN_DIGITS: Input = Input::Required("digits", "Check digits in your terminal");
-const PRIORITY: Input = Input::Choice(
-    "priority",
-    "Priority",
-    &[("normal", "normal"), ("high", "high"), ("low", "low")],
-);
-const SCOPE: Input = Input::Choice(
-    "scope",
-    "Covers",
-    &[
-        ("once", "this run"),
-        (
-            "timeboxed",
-            "this tool and person, for an hour, with any parameters and input files",
-        ),
-    ],
-);
-
-const BACKUP_EVERY: Input = Input::Choice(
-    "every_ms",
-    "Every",
-    &[
-        ("3600000", "hour"),
-        ("900000", "15 minutes"),
-        ("21600000", "6 hours"),
-        ("86400000", "day"),
-    ],
-);
-const BACKUP_TRIAL: Input = Input::Choice(
-    "trial_every_ms",
-    "Trial restore",
-    &[
-        ("86400000", "every day"),
-        ("604800000", "every week"),
-        ("0", "never"),
-    ],
-);
-const BACKUP_TARGET: Input =
-    Input::Required("target", "Directory, which must exist on every replica's machine");
-const BACKUP_KEEP: Input = Input::Required("keep", "Number of backups to keep (0: all)");
-const LOG_LEVEL: Input = Input::Choice(
-    "level",
-    "Level",
-    &[
-        ("debug", "debug"),
-        ("info", "info"),
-        ("warn", "warn"),
-        ("trace", "trace"),
-    ],
-);
-const LOG_LEVEL_TTL: Input = Input::Choice(
-    "ttl_ms",
-    "For",
-    &[("600000", "10 minutes"), ("3600000", "an hour")],
-);
 
 macro_rules! actions {
     ($($constant:ident $name:literal $label:literal $call:literal, $target:expr, $damage:ident, $inputs:tt,
@@ -294,6 +151,10 @@ actions! {
         Target::Device, Lasting, [WHY, Input::Fixed("wait_ms", "500")],
         "Every replica disconnects the machine, and its unfinished jobs end."
         "palyra device revoke {device_id} --reason {reason}" => Revoked "nodes/{}";
+    REPLACE "replace" "Replace" "FleetService/ReplaceDevice",
+        Target::Device, Lasting, [Input::Required("new_device_id", "The new machine's name"), REASON],
+        "This machine is revoked. The new one gets its name, labels, team, settings, secrets and schedules."
+        "palyra node replace {device_id} {new_device_id} --reason {reason}" => Replaced "nodes/{}";
     REMOVE_DEVICE "remove-device" "Remove" "FleetService/RemoveDevice",
         Target::Device, Lasting, [REASON],
         "The machine's records are deleted. It stays blocked, and its journal rows are kept."

@@ -133,6 +133,9 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str, view: &Params) -> Result<
     let found: GetDeploymentResponse = visit.ask("DeploymentService/GetDeployment", request).await?;
     let (info, spec) = required(&found.deployment)?;
     let mut sections = vec![summary(info, spec, found.revisions.first())];
+    for warning in &info.warnings {
+        sections.push(Section::note("Warning", "warn", vec![text(warning)]));
+    }
     if let Some(output) = service_output(&found.nodes) {
         sections.push(output);
     } else if view.has("node") && visit.sees_results {

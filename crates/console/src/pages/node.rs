@@ -51,6 +51,9 @@ pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
         action::RENAME.button(visit, id).when(trusted),
         action::ROTATE.button(visit, id).when(trusted),
         action::REVOKE.button(visit, id).when(trusted),
+        action::REPLACE
+            .button(visit, id)
+            .when(device.replaced_by.is_empty()),
         action::REMOVE_DEVICE
             .button(visit, id)
             .when(device.status == "revoked"),

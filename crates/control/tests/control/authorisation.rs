@@ -134,6 +134,12 @@ fn case_without_work(name: &str) -> Option<Case> {
             wait_ms = 10_000,
             revoke = true
         )),
+        "FleetService/ReplaceDevice" => with(request!(
+            node::v1::ReplaceDeviceRequest,
+            device_id = "n1",
+            new_device_id = "n0",
+            wait_ms = 10_000
+        )),
         "EnrolmentKeyService/RevokeKey" => with(request!(
             enrolment::v1::RevokeKeyRequest,
             name = "k",
@@ -355,13 +361,22 @@ async fn try_call(path: &str, verb: &str, request: &[u8]) {
     if verb == "revokes" {
         // These agents would not close their sessions when told to.
         scene.agents.clear();
-        let reply = scene.call(path, &scene.ann, request).await.unwrap();
+        let mut caller = &scene.ann;
+        if path.ends_with("ReplaceDevice") {
+            // The access policy may match names, so only an admin gives one to another machine.
+            assert_eq!(scene.call(path, caller, request).await.unwrap_err(), "E0224");
+            caller = &scene.cluster.admin;
+        }
+        let reply = scene.call(path, caller, request).await.unwrap();
         let (enforced, pending) = match path.rsplit('/').next().unwrap() {
             "RevokeDevice" => {
                 node::v1::RevokeDeviceResponse::decode(&*reply).map(|it| (it.enforced, it.pending))
             }
             "RemoveDevice" => {
                 node::v1::RemoveDeviceResponse::decode(&*reply).map(|it| (it.enforced, it.pending))
+            }
+            "ReplaceDevice" => {
+                node::v1::ReplaceDeviceResponse::decode(&*reply).map(|it| (it.enforced, it.pending))
             }
             _ => enrolment::v1::RevokeKeyResponse::decode(&*reply).map(|it| (it.enforced, it.pending)),
         }

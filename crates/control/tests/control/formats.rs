@@ -193,7 +193,7 @@ fn event_names_are_accepted_as_people_type_them() {
     assert_eq!(
         parse("node.ofline").unwrap_err(),
         "\"node.ofline\" is not an event; choose from node.offline, node.online, node.degraded, node.repaired, \
-         node.unhealthy, node.healthy"
+         node.unhealthy, node.healthy, node.cloned"
     );
     assert!(parse("").is_err() && parse("nod.*").is_err());
     let subscribed = ["node.offline".to_owned(), "rollout.*".to_owned()];

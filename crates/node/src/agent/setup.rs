@@ -4,12 +4,13 @@
 //! that a typo is found at once but never costs a machine. Invariant: [`check_with`] rejects whatever a start would
 //! reject or disable, so a running agent is never stopped for a configuration that its successor cannot use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use palyra_capability::{self as capability, Action, Capability, FILE_GET, FILE_PUT, Fault};
 use palyra_host::error::{Error, Kind, Result};
 use palyra_proto::node::v1 as wire;
+use palyra_runner::Settings;
 use palyra_types::limits::{BOUND_PER_DEVICE, LABELS, NAME_MAX};
 use palyra_types::names::SSH_PORT;
 
@@ -61,7 +62,9 @@ impl Setup {
         if let Some(fault) = faults.iter().find(|fault| !tolerates(fault)) {
             return Err(fault.error.clone());
         }
-        if let Some(address) = &options.ssh {
+        // A signed file could not withdraw an option, so a machine with choices has this port only if they list it.
+        let has_choices = || Settings::of(data).is_some_and(|settings| settings.choices().is_some());
+        if let Some(address) = options.ssh.as_ref().filter(|_| !has_choices()) {
             let invalid = |why| Error::new(Kind::Usage, "N0302", why, "correct the option --ssh");
             let port = capability::port::listed(SSH_PORT, address).map_err(invalid)?;
             // An entry in a file takes precedence, even a faulty one, because it may limit the duration.
@@ -107,12 +110,27 @@ impl Setup {
         })
     }
 
+    /// Returns the capabilities of the owner's choices, and describes those that cannot be offered. A signed file may
+    /// have changed the choices since this configuration was read, so they are read again. Blocks on the disk.
+    pub(crate) fn chosen(&self, data: &Path, options: &Options) -> (Vec<Capability>, Vec<String>) {
+        let mut entries = [self.capabilities.as_slice(), &self.servers].concat();
+        let mut faults = self.faults.clone();
+        let of_files = BTreeSet::from_iter(entries.iter().map(|entry| entry.name.clone()));
+        if let Some(settings) = Settings::of(data) {
+            settings.add_chosen(&mut entries, &mut faults);
+        }
+        if entries.len() > of_files.len() {
+            drop_unsafe_copies(data, &self.owners, options, &mut entries, &mut faults);
+        }
+        entries.retain(|entry| !of_files.contains(&entry.name));
+        let new_faults = faults[self.faults.len()..].iter().map(describe_fault);
+        let obstacles = new_faults.chain(entries.iter().filter_map(obstacle)).collect();
+        (entries, obstacles)
+    }
+
     /// Lists the capabilities that are left out or whose program cannot be started, each with the reason.
     pub(crate) fn obstacles(&self) -> Vec<String> {
-        let faults = self
-            .faults
-            .iter()
-            .map(|it| format!("{}: {}: {}", it.name, it.error.code, it.error.message));
+        let faults = self.faults.iter().map(describe_fault);
         faults
             .chain(self.capabilities.iter().filter_map(obstacle))
             .collect()
@@ -127,6 +145,10 @@ impl Setup {
     pub(crate) fn has_fault(&self, fault: &Fault) -> bool {
         self.faults.iter().any(|it| it.name == fault.name)
     }
+}
+
+fn describe_fault(fault: &Fault) -> String {
+    format!("{}: {}: {}", fault.name, fault.error.code, fault.error.message)
 }
 
 /// The capability's name and the reason, if its program cannot be started.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_client::error::{Failure, classify};
-use palyra_client::{Class, ConnectOptions, Endpoints, connect, fill_random, new_ulid};
+use palyra_client::{Class, ConnectOptions, Endpoints, connect, fill_random, new_ulid, wall_ms};
 use palyra_host::error::{Error, Kind, Result};
 use palyra_pki::KeyPair;
 use palyra_pki::enrolment::{Exchange, KeyFile};
@@ -311,7 +311,14 @@ impl<'a> Machine<'a> {
             ..wire::FetchResponse::default()
         };
         crate::network::after_proof(self.data, &self.file.endpoints, &pending.replicas, true)?;
-        let stored = store(self.data, &pending, &self.key, &fetched);
+        // A new machine's clock may be wrong for days. By that clock, each retry would give up a good identity, and
+        // take another use of the key. Replicas before 0.5 send no time.
+        let now_ms = if answer.now_ms > 0 {
+            answer.now_ms
+        } else {
+            wall_ms()
+        };
+        let stored = store(self.data, &pending, &self.key, &fetched, now_ms);
         // An expired certificate ends this identity too. After any other error, a retry gets the same certificate.
         if stored.as_ref().err().is_none_or(|error| error.code == "N0212") {
             self.data.remove(SAVED)?;

@@ -271,7 +271,7 @@ pub async fn pair(config: PairConfig, ui: &dyn PairUi) -> Result<Paired> {
         expires_at_ms: pending.expires_at_ms,
     });
     let answer = wait_for_decision(&data, &pending, &endpoints, config.wait).await?;
-    let paired = store(&data, &pending, &key, &answer)?;
+    let paired = store(&data, &pending, &key, &answer, wall_ms())?;
     ui.event(PairEvent::Approved);
     Ok(paired)
 }
@@ -481,9 +481,9 @@ fn lapsed(data: &DataDir, answer: &wire::FetchResponse) -> Result<Error> {
     ))
 }
 
-fn is_over(chain: &[Vec<u8>]) -> bool {
+fn is_over(chain: &[Vec<u8>], now_ms: u64) -> bool {
     let leaf = chain.first().and_then(|der| PeerIdentity::from_der(der).ok());
-    leaf.is_some_and(|leaf| leaf.not_after_ms < wall_ms())
+    leaf.is_some_and(|leaf| leaf.not_after_ms < now_ms)
 }
 
 /// Handles a certificate that expired before it was fetched. Deletes the pairing so that a new one can start.
@@ -495,11 +495,13 @@ fn fetched_too_late(data: &DataDir) -> Result<Error> {
     Ok(Error::new(Kind::Precondition, "N0212", message, next))
 }
 
+/// Stores the identity, if its certificate is valid at `now_ms`.
 pub(super) fn store(
     data: &DataDir,
     pending: &Pending,
     key: &KeyPair,
     answer: &wire::FetchResponse,
+    now_ms: u64,
 ) -> Result<Paired> {
     let untrusted = |why: String| {
         let message = format!("the cluster handed out an identity that is not this machine's: {why}");
@@ -527,17 +529,11 @@ pub(super) fn store(
         None => (trust_of(pending)?, pending.replicas.clone()),
     };
     let chain: Vec<Vec<u8>> = answer.chain.iter().map(|der| der.to_vec()).collect();
-    if is_over(&chain) {
+    if is_over(&chain, now_ms) {
         return Err(fetched_too_late(data)?);
     }
-    let peer = verify_chain(
-        &to_rustls(&chain),
-        &trust,
-        Usage::Client,
-        &[Role::Node],
-        wall_ms(),
-    )
-    .map_err(|error| untrusted(error.to_string()))?;
+    let peer = verify_chain(&to_rustls(&chain), &trust, Usage::Client, &[Role::Node], now_ms)
+        .map_err(|error| untrusted(error.to_string()))?;
     if peer.id.id() != pending.device_id || peer.spki_sha256 != key.spki_sha256() {
         return Err(untrusted(format!("the certificate is {}'s", peer.id)));
     }

@@ -3,6 +3,8 @@
 //! Invariants: everything that can be checked is checked before the agent stops; if the agent does not start
 //! afterwards, the files and the owner of its directory are restored; running the command again changes nothing.
 
+mod owner;
+
 use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::os::unix::process::CommandExt;
@@ -11,7 +13,9 @@ use std::process::Command;
 
 use nix::unistd::User;
 use palyra_capability::sys::protected::{account, check_owner};
-use palyra_capability::{self as capability, Action, Capability, health, standard};
+use palyra_capability::{
+    self as capability, Action, Capability, FILE_GET, FILE_PUT, choices, health, standard,
+};
 use palyra_host::error::{Error, Kind, Result};
 use palyra_host::files::{self, Folder, Mode};
 use palyra_host::systemd::{call, systemd_quote};
@@ -20,6 +24,7 @@ use palyra_runner::{
     with_definitions,
 };
 
+pub use self::owner::Owner;
 use crate::base::status::AgentStatus;
 use crate::bundles::Keys;
 use crate::config::systemd::Unit;
@@ -36,7 +41,21 @@ pub struct Offered {
     pub ports: Vec<String>,
     /// The directory for `file.get` and `file.put`. If it is missing, it is created for the agent's user.
     pub files: Option<PathBuf>,
+    /// The key that may replace all these choices. They are then stored in the list of trusted keys.
+    pub owner: Option<Owner>,
 }
+
+impl Offered {
+    /// Checks all that does not depend on the machine.
+    ///
+    /// Errors: N1320.
+    pub fn check(&self) -> Result<()> {
+        owner::add_offered(&mut palyra_bundle::Choices::default(), self)
+    }
+}
+
+/// A file with its new text, or with `None` if it is deleted.
+type Change = (PathBuf, Option<String>);
 
 /// The result of [`manage`].
 pub struct Managed {
@@ -44,6 +63,8 @@ pub struct Managed {
     pub user: String,
     /// The capabilities that ran as another user before, and now run as `user`.
     pub demoted: Vec<String>,
+    /// The list of trusted keys, if it had the owner's choices already, so that they were left as they are.
+    pub kept_choices: Option<PathBuf>,
     /// The running agent.
     pub agent: AgentStatus,
 }
@@ -101,19 +122,23 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     let settings = settings_for(&data, &unit)?;
     let present = present_entries(&data, &settings)?;
     let user = &unit.name;
-    let mut files = unit_files(&config.program, &unit);
-    files.push((
-        SETTINGS.into(),
-        toml::to_string(&settings).map_err(Error::internal)?,
-    ));
-    if let Some(units) = &offered.units {
-        files.extend(standard_files(units, &present)?);
-    }
-    files.extend(offered_files(offered, &present)?);
+    let kept_choices = settings.choices().map(|_| settings.trusted_keys.clone());
+    let mut own_files = unit_files(&config.program, &unit);
+    let text = toml::to_string(&settings).map_err(Error::internal)?;
+    own_files.push((SETTINGS.into(), text));
+    let old = |path: &Path| palyra_host::text::read(path).ok();
+    // A reload applies the choices, and keeps an SSH session through the agent open.
+    let needs_restart = own_files
+        .iter()
+        .any(|(path, text)| old(path).as_ref() != Some(text));
+    let mut after = Vec::from_iter(own_files.into_iter().map(|(path, text)| (path, Some(text))));
+    after.extend(choice_files(&settings, &unit, offered, &present)?);
+    after.retain(|(path, text)| old(path) != *text);
+    let before = Vec::from_iter(after.iter().map(|(path, _)| (path.clone(), old(path))));
     prepare_user(user, &config, &settings, offered.files.as_deref())?;
     let owner = fs::metadata(data.dir()).map_err(|error| Error::io("read", data.dir(), &error))?;
     let is_converted = account(user).is_ok_and(|it| it.uid.as_raw() != owner.uid());
-    let switch = async |files: &[(PathBuf, Option<String>)], owner: &str, enables_socket: bool| {
+    let switch = async |files: &[Change], owner: &str, enables_socket: bool| {
         files
             .iter()
             .try_for_each(|(path, text)| put(path, text.as_deref()))?;
@@ -125,13 +150,16 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
             unit.systemctl("stop")?;
             call("chown", &["-R", "-h", owner, &data.dir().to_string_lossy()])?;
         }
-        unit.start(&data, &config, is_converted || !files.is_empty())
-            .await
+        if is_converted || needs_restart {
+            return unit.start(&data, &config, true).await;
+        }
+        let running = unit.start(&data, &config, false).await?;
+        if files.is_empty() {
+            return Ok(running);
+        }
+        super::reload::reload(data.dir()).await?;
+        unit.start(&data, &config, false).await
     };
-    let old = |path: &Path| fs::read_to_string(path).ok();
-    files.retain(|(path, text)| old(path).as_ref() != Some(text));
-    let before = Vec::from_iter(files.iter().map(|(path, _)| (path.clone(), old(path))));
-    let after = Vec::from_iter(files.into_iter().map(|(path, text)| (path, Some(text))));
     let was_enabled = is_socket_enabled(&unit);
     let agent = match switch(&after, &format!("{user}:{user}"), true).await {
         Ok(agent) => agent,
@@ -154,6 +182,7 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     Ok(Managed {
         user: user.clone(),
         demoted: demoted.map(|it| it.name).collect(),
+        kept_choices,
         agent,
     })
 }
@@ -310,26 +339,47 @@ fn can_access(user: &User, option: &str, path: &Path) -> Result<bool> {
     Ok(call("setpriv", &arguments).is_ok())
 }
 
-fn standard_files(units: &[String], present: &[Capability]) -> Result<Vec<(PathBuf, String)>> {
+/// The changes to the files that say what the machine offers.
+fn choice_files(
+    settings: &Settings,
+    unit: &Unit,
+    offered: &Offered,
+    present: &[Capability],
+) -> Result<Vec<Change>> {
+    if let Some(choices) = settings.choices() {
+        return owner::keep(settings, &choices, offered);
+    }
     let taken = Vec::from_iter(present.iter().map(|it| it.name.clone()));
-    let invalid = |why| Error {
-        kind: Kind::Usage,
-        ..refusal(why, "list the units as in till,cups")
-    };
-    let (dir, text) = (
-        Path::new(DEFINITIONS),
-        standard::file(units, &taken).map_err(invalid)?,
-    );
+    let dir = Path::new(DEFINITIONS);
+    let mut changes = Vec::new();
     // The thresholds are the owner's, so that file is written once.
-    let checks = Some((dir.join("checks.toml"), health::file(&taken))).filter(|(path, _)| !path.exists());
-    Ok(checks
-        .into_iter()
-        .chain([(dir.join("standard.toml"), text)])
-        .collect())
+    let checks = dir.join("checks.toml");
+    if (offered.units.is_some() || offered.owner.is_some()) && !checks.exists() {
+        changes.push((checks, Some(health::file(&taken))));
+    }
+    if let Some(owner) = &offered.owner {
+        changes.extend(owner::adopt(
+            settings,
+            (offered, owner),
+            unit.options().ssh.as_deref(),
+            &taken,
+        )?);
+        return Ok(changes);
+    }
+    if let Some(units) = &offered.units {
+        let invalid = |why| Error {
+            kind: Kind::Usage,
+            ..refusal(why, "list the units as in till,cups")
+        };
+        let text = standard::file(units, &taken).map_err(invalid)?;
+        changes.push((dir.join("standard.toml"), Some(text)));
+    }
+    changes.extend(offered_files(offered, present)?);
+    Ok(changes)
 }
 
 /// A file for each port, and one for the directory. They replace those of an earlier run, but no entry of the owner's.
-fn offered_files(offered: &Offered, present: &[Capability]) -> Result<Vec<(PathBuf, String)>> {
+fn offered_files(offered: &Offered, present: &[Capability]) -> Result<Vec<Change>> {
     let invalid = |why: String| Error {
         kind: Kind::Usage,
         ..refusal(why, "for example: --port metrics=9100 --files /srv/exchange")
@@ -337,24 +387,17 @@ fn offered_files(offered: &Offered, present: &[Capability]) -> Result<Vec<(PathB
     let mut all = Vec::new();
     for port in &offered.ports {
         let (name, address) = port.split_once('=').unwrap_or((port, ""));
-        let entry = capability::port::listed(name.trim(), address).map_err(invalid)?;
+        let text = choices::port_text(name, address).map_err(invalid)?;
         let name = name.trim().to_lowercase();
-        let text = format!("[[port]]\nname = {name:?}\naddress = {:?}\n", address.trim());
-        all.push((format!("port-{name}"), vec![entry.name], text));
+        let entry = format!("{}{name}", capability::port::PREFIX);
+        all.push((format!("port-{name}"), vec![entry], text));
     }
     if let Some(dir) = &offered.files {
-        if !dir.is_absolute() {
-            return Err(invalid(format!("{} is not an absolute path", dir.display())));
-        }
-        let (dir, names) = (
-            toml::Value::from(&*dir.to_string_lossy()),
-            ["file.get", "file.put"],
-        );
-        let entry = |name| format!("[[capability]]\nbuiltin = {name:?}\ndirectories = [{dir}]\n");
+        let text = choices::directories_text(&[dir.to_string_lossy().into_owned()]).map_err(invalid)?;
         all.push((
             "files".to_owned(),
-            names.map(str::to_owned).into(),
-            names.map(entry).join("\n"),
+            [FILE_GET, FILE_PUT].map(str::to_owned).into(),
+            text,
         ));
     }
     let place = |(file, names, text): (String, Vec<String>, String)| {
@@ -367,7 +410,7 @@ fn offered_files(offered: &Offered, present: &[Capability]) -> Result<Vec<(PathB
                 format!("the machine defines {} already", own.name),
                 "edit that entry instead",
             )),
-            None => Ok((path, format!("# Made by `palyra-agent manage`.\n{text}"))),
+            None => Ok((path, Some(format!("# Made by `palyra-agent manage`.\n{text}")))),
         }
     };
     all.into_iter().map(place).collect()

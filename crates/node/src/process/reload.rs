@@ -307,9 +307,8 @@ impl Reloader {
         Ok(reloaded)
     }
 
-    /// The owner's capabilities and the agent's.
-    fn own_capabilities(&self, setup: &Setup, keys: &Keys) -> Vec<Capability> {
-        let mut own = setup.capabilities.clone();
+    /// Adds the agent's capabilities to the owner's.
+    fn own_capabilities(&self, mut own: Vec<Capability>, keys: &Keys) -> Vec<Capability> {
         // The owner's capabilities take precedence, so that files with these names or with no room left stay valid.
         let mut extras: Vec<Capability> = self
             .measure
@@ -327,14 +326,26 @@ impl Reloader {
         own
     }
 
+    fn announce(&self, capability: &Capability) -> palyra_proto::node::v1::Capability {
+        announce(&Capability {
+            timeout: job_timeout(self.data.dir(), capability),
+            ..capability.clone()
+        })
+    }
+
     fn install(&self, setup: &Setup, entries: &mut Vec<Capability>) -> Reloaded {
         let keys = Keys::of(self.data.dir(), &setup.owners, &self.options);
-        let mut own = self.own_capabilities(setup, &keys);
+        let (chosen, unusable_choices) = setup.chosen(self.data.dir(), &self.options);
+        let mut own = self.own_capabilities([setup.capabilities.clone(), chosen].concat(), &keys);
+        let mut facts = crate::facts::choices::read(&own, &keys.read().unwrap_or_default());
         let (trusted_keys, mut servers) = (keys.describe(), setup.servers.clone());
         let machine = &self.executor.machine;
         let taken = [own.as_slice(), &servers].concat();
-        let (added, bundles) = machine.bundles.offer(&setup.owners, &self.options, keys, &taken);
-        let mut obstacles = setup.obstacles();
+        let (added, bundles) =
+            machine
+                .bundles
+                .offer(&setup.owners, &self.options, keys, &taken, &unusable_choices);
+        let mut obstacles = [setup.obstacles(), unusable_choices].concat();
         obstacles.extend(
             added
                 .iter()
@@ -369,7 +380,7 @@ impl Reloader {
             programs.blocked_directories(entries),
         ]
         .concat();
-        let mut facts = std::collections::BTreeMap::from_iter(crate::facts::unavailable(&unavailable));
+        facts.extend(crate::facts::unavailable(&unavailable));
         facts.extend(crate::agent::streams::list_ports(&self.executor, &mut own));
         machine.facts.set(crate::facts::Group::Other, facts);
         machine
@@ -386,12 +397,7 @@ impl Reloader {
         machine
             .checks
             .set(checks, &on_trial, fault.map(|it| it.error.message.as_str()));
-        let announced = Vec::from_iter(own.iter().map(|capability| {
-            announce(&Capability {
-                timeout: job_timeout(self.data.dir(), capability),
-                ..capability.clone()
-            })
-        }));
+        let announced = own.iter().map(|entry| self.announce(entry)).collect();
         self.executor.slots.set(own);
         self.servers.set(servers, announced, &self.data);
         self.servers.publish(&self.status);

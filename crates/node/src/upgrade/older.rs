@@ -17,6 +17,8 @@ use crate::data_dir::{DataDir, installed};
 const SCRATCH: &str = "run/older";
 /// The exit code of a program that has found an invalid file or option.
 const INVALID: i32 = 2;
+/// An older agent would trust no key, so that nobody could upgrade it again.
+const FIRST_WITH_CHOICES: &str = "0.5.0";
 /// How long the older program may take. A slower one gets its trial, which goes back if it cannot start.
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -27,6 +29,16 @@ pub(super) async fn check(
     data: &DataDir,
     options: &Options,
 ) -> Result<(), String> {
+    let has_choices = palyra_runner::Settings::of(data.dir()).is_some_and(|it| it.choices().is_some());
+    if has_choices
+        && FIRST_WITH_CHOICES
+            .parse::<Version>()
+            .is_ok_and(|first| first > *version)
+    {
+        return Err(format!(
+            "[machine] in the list of trusted keys needs version {FIRST_WITH_CHOICES}"
+        ));
+    }
     let store = Store::at(&data.dir().join(crate::bundles::DIR));
     for head in store
         .names()

@@ -4,13 +4,14 @@
 //! brings the waves, the approval, the access policy and the end of a lost right, so a [`Deployment`] has few rules.
 //!
 //! Invariants: only the latest and the last completed revision have a rollout that can start targets; no rollout of a
-//! paused deployment is running; a revision never changes, and neither do the versions of its secrets.
+//! paused deployment is running; a revision never changes, and neither do the versions of its secrets, but its
+//! override for a replaced machine is read as one for the successor.
 
 mod deliveries;
 pub(crate) mod hooks;
 mod rules;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use deliveries::Deliveries;
 pub use deliveries::{Delivered, DeliveredSecret};
@@ -18,12 +19,14 @@ pub use rules::pins;
 pub(crate) use rules::{apply, hand_over, on_complete, on_secret_changed};
 
 pub use crate::commands::deployments::{Action, Command};
+use crate::identity;
 use crate::ids::Id;
 pub use crate::limits::deployments as limits;
 use crate::policy::{PolicyDecision, Principal};
 use crate::read::Read;
 use crate::rollouts::{self, Pace, Rollout};
 use crate::tables::{DEPLOYMENTS, REVISIONS, Text};
+use crate::txn::Txn;
 use crate::vault::{self, ServiceScope};
 
 /// The wanted state.
@@ -94,7 +97,7 @@ impl Spec {
         let mut text = palyra_types::quote_map(&self.settings);
         for layer in &self.overrides {
             let nodes = match layer.device_id {
-                Some(id) => crate::identity::device(r, id).map_or(id.to_string(), |device| device.name),
+                Some(id) => identity::device(r, id).map_or(id.to_string(), |device| device.name),
                 None => palyra_types::quote_map(&layer.labels),
             };
             text += &format!("; for {nodes}: {}", palyra_types::quote_map(&layer.settings));
@@ -280,13 +283,57 @@ pub fn all(r: &dyn Read) -> Vec<Deployment> {
 /// One revision of a deployment.
 #[must_use]
 pub fn revision(r: &dyn Read, name: &str, number: u32) -> Option<Revision> {
-    REVISIONS.get(r, (Text(name), number))
+    let stored = REVISIONS.get(r, (Text(name), number));
+    stored.map(|revision| with_successors(r, revision))
 }
 
 /// The stored revisions of a deployment, the oldest first.
 #[must_use]
 pub fn revisions(r: &dyn Read, name: &str) -> Vec<Revision> {
-    REVISIONS.list(r, Text(name), usize::MAX)
+    let stored = REVISIONS.list(r, Text(name), usize::MAX).into_iter();
+    stored.map(|revision| with_successors(r, revision)).collect()
+}
+
+/// Gives each override for a replaced machine to the machine that has its place now.
+fn with_successors(r: &dyn Read, mut revision: Revision) -> Revision {
+    if identity::replacements(r) > 0 {
+        for layer in &mut revision.spec.overrides {
+            layer.device_id = layer.device_id.map(|id| identity::present_device(r, id));
+        }
+    }
+    revision
+}
+
+/// The revisions of a deployment that can reach nodes: the latest, and the last completed one.
+fn open_revisions(r: &dyn Read, deployment: &Deployment) -> Vec<Revision> {
+    let numbers = BTreeSet::from([deployment.completed, deployment.latest]).into_iter();
+    numbers
+        .filter_map(|number| revision(r, &deployment.name, number))
+        .collect()
+}
+
+/// The deployments that give this one device settings of its own.
+#[must_use]
+pub fn with_override_for(r: &dyn Read, device_id: Id) -> Vec<Deployment> {
+    let mut found = all(r);
+    found.retain(|deployment| {
+        let revisions = open_revisions(r, deployment);
+        let mut overrides = revisions.iter().flat_map(|revision| &revision.spec.overrides);
+        overrides.any(|layer| layer.device_id == Some(device_id))
+    });
+    found
+}
+
+/// Writes the successors of replaced machines into all stored revisions, before a purge deletes a link to one.
+pub(crate) fn store_successors(txn: &mut Txn<'_>) {
+    for deployment in all(txn) {
+        for revision in revisions(txn, &deployment.name) {
+            let key = (Text(&deployment.name), revision.number);
+            if REVISIONS.get(txn, key).as_ref() != Some(&revision) {
+                txn.put(&REVISIONS, key, &revision);
+            }
+        }
+    }
 }
 
 /// The name of a deployment whose latest or last completed revision has this version.
@@ -295,10 +342,8 @@ pub(crate) fn user_of(r: &dyn Read, bundle: &str, version: &str) -> Option<Deplo
         .into_iter()
         .filter(|deployment| deployment.bundle == bundle);
     of_bundle.find(|deployment| {
-        [deployment.latest, deployment.completed]
-            .into_iter()
-            .filter_map(|number| revision(r, &deployment.name, number))
-            .any(|revision| revision.spec.version == version)
+        let revisions = open_revisions(r, deployment);
+        revisions.iter().any(|revision| revision.spec.version == version)
     })
 }
 

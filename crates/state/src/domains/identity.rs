@@ -6,15 +6,19 @@
 //! dispatches; a public key belongs to one device; a removed device's id and keys stay banned.
 
 mod bans;
+pub(crate) mod clones;
 mod label_rules;
 mod renewal;
+pub(crate) mod replacement;
 mod rules;
 
 pub(crate) use bans::check_ban;
 pub use bans::{Ban, ban, bans, bans_by_prefix};
+pub use clones::suspected_clones;
 pub(crate) use label_rules::{check_label_name, check_labels};
 pub(crate) use renewal::note_use;
 pub use renewal::{CertificatePolicy, CloneSuspicion, Rotation, RotationState, policy};
+pub use replacement::{ReplaceDevice, name_after_replacement, present_device, replacements};
 pub(crate) use rules::{
     apply, claim_key, is_valid, longest_in_use, record, record_lost, rename, revoke_all, works,
 };
@@ -114,6 +118,9 @@ pub struct Device {
     /// The API token with which `paired_by` approved the device; empty for a person.
     #[prost(string, tag = "54")]
     pub paired_by_token: String,
+    /// The device that has taken this one's place.
+    #[prost(message, optional, tag = "55")]
+    pub replaced_by: Option<Id>,
 }
 
 /// The kind of a certificate's holder.

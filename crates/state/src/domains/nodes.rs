@@ -14,6 +14,7 @@ mod rules;
 mod status;
 
 pub use cordon::{Cordon, Cordoned, Uncordon};
+pub(crate) use labelling::set_labels;
 pub use labelling::{Label, has_labels, labels, merge_labels, operator_labels, selectable};
 pub use losses::Losses;
 pub(crate) use losses::check_losses;

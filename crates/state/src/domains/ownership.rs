@@ -141,3 +141,15 @@ pub(crate) fn release_labels<'a>(txn: &mut Txn<'_>, device_id: Id, labels: impl 
         release(txn, Kind::Labels, &label_name(device_id, label));
     }
 }
+
+/// Moves the records of these labels to another device, so that their sets can still prune them.
+pub(crate) fn move_labels<'a>(txn: &mut Txn<'_>, from: Id, to: Id, labels: impl Iterator<Item = &'a String>) {
+    let kind = Kind::Labels;
+    for label in labels {
+        if let Some(mut record) = owned(txn, kind, &label_name(from, label)) {
+            txn.delete(&OWNED, (kind as u32, record.name.as_str()));
+            record.name = label_name(to, label);
+            txn.put(&OWNED, (kind as u32, record.name.as_str()), &record);
+        }
+    }
+}

@@ -20,7 +20,9 @@ pub(crate) use gate::{absent_or, admit};
 pub use gate::{check_device, check_record};
 pub use lens::{Lens, node_totals};
 pub use records::may_see_row;
-pub(crate) use rules::{apply, check_restriction, forget_device, introduce, put_device, restrict};
+pub(crate) use rules::{
+    apply, check_restriction, forget_device, introduce, move_device, put_device, restrict,
+};
 
 use crate::actor::Actor;
 pub use crate::commands::teams::{Action, Command};

@@ -11,6 +11,7 @@ mod health;
 pub(super) mod hooks;
 mod invariants;
 pub(super) mod objects;
+pub(super) mod replacement;
 mod rights;
 mod rollouts;
 mod rules;
@@ -19,6 +20,7 @@ pub(super) mod teams;
 
 pub(crate) use fire::{on_end, on_restore};
 pub use health::count;
+pub use replacement::of_device;
 pub(crate) use rights::{drop_occurrence, occurrence_id, pause_for, requested, suspend};
 pub(crate) use rules::{apply, hand_over, owned};
 pub use store::{ahead, due, next_due, overdue, schedule, schedules};

@@ -260,7 +260,11 @@ fn bans_are_final(before: &dyn Read, after: &dyn Read, applied: &Applied, findin
             .rows
             .iter()
             .any(|row| row.action == "identity.device_purged" && row.subject == name);
-        let kept = identity::ban(after, old.id) == Some(old);
+        // A removed device can get a successor, once.
+        let kept = identity::ban(after, old.id).is_some_and(|new| {
+            let replaced_by = old.replaced_by.or(new.replaced_by);
+            new == identity::Ban { replaced_by, ..old }
+        });
         findings.expect("a ban stays until it is purged", kept || purged, || name.clone());
     }
 }

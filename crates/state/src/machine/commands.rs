@@ -217,6 +217,7 @@ commands! {
         7 RecoverDevice(_) "identity.recover_device" 3 Always, Need::Replica, NO_ENUMS;
         8 ClearClone(_) "identity.clear_clone" 3 Always, Need::Right(DEVICES), NO_ENUMS;
         12 RenameDevice(_) "identity.rename_device" 4 Always, Need::Right(LABEL), NO_ENUMS;
+        13 ReplaceDevice(_) "identity.replace_device" 7 Always, Need::Right(DEVICES.and(LABEL)), NO_ENUMS;
         9 SetPolicy(_) "identity.set_policy" 3 Always, Need::Right(CONFIGURE.on(POLICIES)), NO_ENUMS;
     }
     13 Pairing pairing {

@@ -339,8 +339,12 @@ tables! {
     0xBF OWNED_TOTAL "owned_total": u64;
     /// The counters of [`EXCERPTS`].
     0xC0 EXCERPT_TOTALS "excerpt_totals": crate::failures::Totals;
+    /// The number of devices that have been replaced.
+    0xC1 REPLACEMENTS "replacements": u64;
     /// The samples of the day of history, by period modulo the number of periods.
     0xC2 HISTORY "history": crate::history::Sample;
+    /// The ids of the devices that have been suspected of being cloned, until that is cleared or they are revoked.
+    0xC3 SUSPECTED_CLONES "suspected_clones": Present;
     /// The amount of each pool that each operator holds, by (pool, operator).
     0xC4 SHARES "shares": shares::Holding;
     /// The limits that an admin has set.

@@ -191,6 +191,7 @@ fn identity_records(all: &mut BTreeMap<String, Vec<u8>>) {
         removed_by: text("operator/alice"),
         keys: vec![key("n1"), key("n2")],
         expires_at: 4,
+        replaced_by: None,
     };
     add(all, "record.ban", &ban);
     certificates::records(all, &device, &certificate);

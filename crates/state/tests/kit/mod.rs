@@ -25,6 +25,7 @@ pub mod large;
 pub mod leasing;
 pub mod placement;
 pub mod policy;
+pub mod replacement;
 pub mod samples;
 pub mod schemas;
 pub mod shares;

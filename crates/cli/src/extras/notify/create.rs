@@ -30,7 +30,7 @@ Events:
   approval.waiting, worker.quarantined, backup.failing, certificate.expiring, replica.lost, receiver.failing and
   cluster.alive.
   The end of a reported problem, such as node.online, is sent too.
-  On request: deployment.failing, cluster.degraded, job.failed and rollout.finished.
+  On request: deployment.failing, cluster.degraded, node.cloned, job.failed and rollout.finished.
   patching.summary replaces the events of routine updates and reboots with one message a day.
   A pattern such as 'node.*' or '*' selects several, and `default` stands for the default events.";
 

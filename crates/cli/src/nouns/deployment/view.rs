@@ -252,6 +252,7 @@ pub(super) fn describe(
     let info = required(&answer.deployment)?;
     let spec = spec(&info.spec);
     let mut facts = summary(info);
+    facts.push(("warning", info.warnings.join("\n")));
     if info.completed_revision != info.revision && info.completed_revision > 0 {
         facts.push(("last completed", info.completed_revision.to_string()));
     }

@@ -108,6 +108,7 @@ pub(crate) async fn revoke(global: &Global, client: &Client, revoke: Revoke) -> 
         index: answer.index,
         stopped_schedules: answer.stopped_schedules,
         secrets_to_rotate: answer.secrets_to_rotate,
+        unused_overrides: answer.unused_overrides,
         source: answer.write.into(),
     };
     end.follow(global, client, &revoke.waiting).await
@@ -127,6 +128,7 @@ pub(crate) async fn revocation(global: &Global, client: &Client, ask: Revocation
         index: 0,
         stopped_schedules: Vec::new(),
         secrets_to_rotate: Vec::new(),
+        unused_overrides: Vec::new(),
         source: answer.read.into(),
     };
     end.follow(global, client, &ask.waiting).await
@@ -152,6 +154,7 @@ pub(crate) async fn remove(global: &Global, client: &Client, remove: Remove) -> 
         index: answer.index,
         stopped_schedules: answer.stopped_schedules,
         secrets_to_rotate: answer.secrets_to_rotate,
+        unused_overrides: answer.unused_overrides,
         source: answer.write.into(),
     };
     end.follow(global, client, &remove.waiting).await
@@ -217,12 +220,20 @@ struct Revoked {
     index: u64,
     stopped_schedules: Vec<String>,
     secrets_to_rotate: Vec<String>,
+    unused_overrides: Vec<String>,
     source: Source,
 }
 
 impl Revoked {
     /// Prints which replicas have enforced the revocation, until all have or the wait times out.
     async fn follow(self, global: &Global, client: &Client, waiting: &Waiting) -> Result {
+        for deployment in &self.unused_overrides {
+            note(&format!(
+                "warning: the deployment {deployment} has settings for this machine alone. To give them to its \
+                 replacement: palyra node replace {} NEW",
+                self.device.id
+            ));
+        }
         let wait = match (waiting.no_wait, waiting.wait) {
             (true, _) => Duration::ZERO,
             (false, _) => global.timeout.unwrap_or(REVOKE_WAIT),

@@ -4,10 +4,11 @@
 //! device stays banned.
 
 pub(crate) mod info;
+mod replacement;
 
 use palyra_proto::node::v1 as wire;
 use palyra_state::identity::{self, PurgeDevice, RemoveDevice, RenameDevice, RevokeDevice};
-use palyra_state::{Id, Reply};
+use palyra_state::{Id, Reply, deployments};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -112,6 +113,7 @@ impl Control {
             device_id: revoked.device_id,
             stopped_schedules: revoked.stopped_schedules,
             secrets_to_rotate: revoked.secrets_to_rotate,
+            unused_overrides: revoked.unused_overrides,
         })
     }
 
@@ -133,7 +135,9 @@ impl Control {
         let (enforced, pending) = self
             .enforce_everywhere(revoked.index, &device_id.to_string(), wait)
             .await;
+        let overridden = deployments::with_override_for(&before, device_id).into_iter();
         Ok(wire::RevokeDeviceResponse {
+            unused_overrides: overridden.map(|deployment| deployment.name).collect(),
             device_id: device_id.to_string(),
             index: revoked.index,
             enforced,

@@ -127,7 +127,9 @@ impl Control {
         if submit.timeout_ms == 0 {
             submit.timeout_ms = own_timeout(&self.replica().view(), &submit);
         }
-        submit.parameters = self.replica().look(|view| super::parameters::of_job(view, &submit));
+        submit.parameters = self
+            .replica()
+            .look(|view| super::parameters::of_job(view, &submit));
         Ok(submit)
     }
 

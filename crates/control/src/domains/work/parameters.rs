@@ -30,12 +30,7 @@ pub(crate) fn of_rollout(view: &dyn Read, start: &Start) -> String {
 }
 
 /// Returns `NAME=VALUE` for each enforced parameter in `input`, by the schema of the first of these nodes that has one.
-fn describe(
-    view: &dyn Read,
-    nodes: impl IntoIterator<Item = Id>,
-    capability: &str,
-    input: &[u8],
-) -> String {
+fn describe(view: &dyn Read, nodes: impl IntoIterator<Item = Id>, capability: &str, input: &[u8]) -> String {
     if input.len() > INPUT_MAX || !input.contains(&b':') || !cluster::has(view, Feature::JournalParameters) {
         return String::new();
     }

@@ -78,6 +78,7 @@ impl Control {
             report_deployments(&view, &mut report);
             report_outages(&view, &mut report);
             report_nodes(&view, &mut report);
+            report_clones(&view, &mut report);
             report_degraded_nodes(&view, &mut report);
             report_unhealthy_nodes(&view, now, &mut report);
             report_approvals(&view, now, &mut report);
@@ -252,6 +253,18 @@ fn report_nodes(view: &dyn Read, report: &mut WorkReport) {
     report
         .warnings
         .extend(missing.warning("E1530", "node", "gone", next));
+}
+
+/// Warns about identities that several machines use, as after imaging a machine that was enrolled.
+fn report_clones(view: &dyn Read, report: &mut WorkReport) {
+    let mut suspected = Group::default();
+    for device in identity::suspected_clones(view) {
+        suspected.add(|| device.name);
+    }
+    let next = "palyra device describe NAME";
+    report
+        .warnings
+        .extend(suspected.warning("E3302", "node", "suspected of being cloned", next));
 }
 
 /// Counts the failing health checks of online nodes, and warns about the critical ones.

@@ -50,6 +50,7 @@ pub(crate) const NODE_DEGRADED: &str = "node.degraded";
 pub(crate) const NODE_REPAIRED: &str = "node.repaired";
 pub(crate) const NODE_UNHEALTHY: &str = "node.unhealthy";
 pub(crate) const NODE_HEALTHY: &str = "node.healthy";
+pub(crate) const NODE_CLONED: &str = "node.cloned";
 pub(crate) const PATCHING_SUMMARY: &str = "patching.summary";
 pub(crate) const JOB_FAILED: &str = "job.failed";
 pub(crate) const SCHEDULE_FAILING: &str = "schedule.failing";
@@ -115,6 +116,12 @@ pub const EVENT_TYPES: &[EventType] = &[
         &["healthy"],
     )
     .ending(NODE_UNHEALTHY)
+    .about_nodes(),
+    EventType::new(
+        NODE_CLONED,
+        "Several machines seem to use one identity, as after imaging an enrolled machine",
+        &["cloned", "clone", "device.cloned"],
+    )
     .about_nodes(),
     EventType::new(
         PATCHING_SUMMARY,

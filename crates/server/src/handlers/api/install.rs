@@ -38,7 +38,11 @@ use super::Api;
 use super::problem::Problem;
 use crate::net::listener::Peer;
 
-const SCRIPT: &str = include_str!("install.sh");
+const SCRIPT: &str = concat!(
+    include_str!("install/agent.sh"),
+    include_str!("install/image.sh"),
+    include_str!("install/options.sh"),
+);
 /// The line of [`SCRIPT`] that is replaced by the programs' sizes and digests.
 const PLACEHOLDER: &str = "        # DOWNLOADS\n";
 /// A download's name is this prefix and one of [`PLATFORMS`].
@@ -222,9 +226,9 @@ fn measure(path: &Path, known: Option<(Version, String)>) -> io::Result<(Version
 
 /// The shell command that downloads `script`, checks it and runs it. Arguments may follow, and the key is its input.
 ///
-/// The text that is checked is the text that runs: it never leaves the variable. `--proxy` must be read here, because
-/// the script's own download needs it. wget knows only the lower-case variables. `dd` limits the size, because Yocto's
-/// BusyBox has no `head -c`.
+/// The text that is checked is the text that runs: it never leaves the variable `s`, from which the script also copies
+/// itself into an image. `--proxy` must be read here, because the script's own download needs it. wget knows only the
+/// lower-case variables. `dd` limits the size, because Yocto's BusyBox has no `head -c`.
 fn command(script: &str, key_name: &str, addresses: &[String], prefix: &str) -> String {
     let is_plain = |text: &&String| {
         text.bytes()

@@ -48,4 +48,7 @@ pub(super) fn migrate(txn: &mut Txn<'_>, before: u32, after: u32) {
     if adds(Feature::FailureHistory) {
         crate::failures::begin_existing(txn);
     }
+    if adds(Feature::SuspectedClones) {
+        crate::identity::clones::index_existing(txn);
+    }
 }

@@ -78,17 +78,20 @@ fn pin(secret: vault::Secret, spec: &Spec, content: &Content) -> Option<Pinned> 
 }
 
 fn validate(
+    r: &dyn Read,
     Set {
         name, spec, reason, ..
     }: &Set,
 ) -> Result<(), Reject> {
     check::text("the reason", reason, REASON_MAX)?;
+    let is_early_for_keys =
+        spec.bundle == palyra_types::names::KEYS && !cluster::has(r, Feature::OwnerChoices);
     if !check::is_short_name(name) || name.len() > limits::NAME {
         let name = check::quoted(name);
         let most = limits::NAME;
         let cause = format_args!("{name} is not up to {most} lower-case letters, digits, '.', '_' and '-'");
         return Err(check::invalid("the name", &cause));
-    } else if [bundles::AGENT, palyra_types::names::KEYS].contains(&spec.bundle.as_str()) {
+    } else if spec.bundle == bundles::AGENT || is_early_for_keys {
         let cause = format_args!("{} has a command of its own, and cannot be deployed", spec.bundle);
         return Err(check::invalid("the bundle", &cause));
     } else if spec.encoded_len() > limits::SPEC_BYTES {
@@ -119,7 +122,7 @@ impl Deployment {
 }
 
 fn set(txn: &mut Txn<'_>, command: &Set) -> Result<(), Reject> {
-    validate(command)?;
+    validate(txn, command)?;
     let name = &command.name;
     let spec = &command.spec;
     let deployment = super::deployment(txn, name).unwrap_or_else(|| Deployment {

@@ -49,6 +49,9 @@ pub struct Ban {
     /// When the device's last certificate expires; 0 if none was left.
     #[prost(uint64, tag = "10")]
     pub expires_at: u64,
+    /// See [`Device::replaced_by`], which has the same tag.
+    #[prost(message, optional, tag = "55")]
+    pub replaced_by: Option<Id>,
 }
 
 /// The ban of a removed device.
@@ -141,6 +144,7 @@ fn insert(txn: &mut Txn<'_>, known: &Device, reason: &str) {
         removed_by: txn.actor.to_string(),
         keys,
         expires_at: ends.max().unwrap_or_default(),
+        replaced_by: known.replaced_by,
     };
     txn.put(&tables::BANS, id, &new);
     if new.expires_at != 0 {
@@ -192,6 +196,9 @@ pub(super) fn purge(txn: &mut Txn<'_>, command: &PurgeDevice) -> Result<Reply, R
     let valid = old.expires_at > txn.now;
     if valid && !command.force {
         return Err(Reject::new(Code::CertificatesValid, [&id, &old.expires_at]));
+    }
+    if old.replaced_by.is_some() {
+        crate::deployments::store_successors(txn);
     }
     forget_certificates(txn, id);
     for key in &old.keys {

@@ -425,6 +425,7 @@ fn suspect(txn: &mut Txn<'_>, mut device: Device, asked: &Asked<'_>) -> Result<R
         how: asked.how.to_owned(),
     });
     txn.put(&tables::DEVICES, device.id, &device);
+    super::clones::add(txn, device.id);
     txn.emit(
         "identity.clone_suspected",
         device.id,
@@ -449,6 +450,7 @@ pub(super) fn clear_clone(txn: &mut Txn<'_>, command: &ClearClone) -> Result<Rep
     };
     device.resync = true;
     txn.put(&tables::DEVICES, id, &device);
+    super::clones::remove(txn, id);
     txn.emit(
         "identity.clone_cleared",
         id,

@@ -3,7 +3,7 @@
 use super::{
     Action, Certificate, CertificateKind, CertificateStatus, Device, DeviceStatus, KeyOwner, NewCertificate,
     RenameDevice, RenewOperatorCertificate, RevokeDevice, RevokeOperatorCertificate, bans,
-    certificate_by_fingerprint, certificates_of, device, device_of_key, renewal,
+    certificate_by_fingerprint, certificates_of, device, device_of_key, renewal, replacement,
 };
 use crate::access::{self};
 use crate::actor::Actor;
@@ -31,6 +31,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::ClearClone(command) => renewal::clear_clone(txn, command),
         Action::SetPolicy(command) => renewal::set_policy(txn, command),
         Action::RenameDevice(command) => rename_device(txn, command),
+        Action::ReplaceDevice(command) => replacement::replace(txn, command),
     }
 }
 
@@ -157,18 +158,23 @@ fn rename_device(txn: &mut Txn<'_>, command: &RenameDevice) -> Result<Reply, Rej
     if found.name == name {
         return Ok(Reply::done());
     }
-    rename(txn, id, &found.name, name);
-    let before = std::mem::replace(&mut found.name, name.to_owned());
-    found.has_trusted_name = super::is_name_trusted(txn);
-    txn.put(&tables::DEVICES, id, &found);
-    txn.emit(
-        "identity.device_renamed",
-        id,
-        [("before", before), ("name", name.to_owned())],
-    );
+    set_name(txn, &mut found, name);
     // The new name may match existing policy permits, so try to assign queued runs to this worker.
     crate::runs::fill(txn, id);
     Ok(Reply::done())
+}
+
+/// Stores a device under a name that the actor has chosen.
+pub(super) fn set_name(txn: &mut Txn<'_>, device: &mut Device, name: &str) {
+    rename(txn, device.id, &device.name, name);
+    let before = std::mem::replace(&mut device.name, name.to_owned());
+    device.has_trusted_name = super::is_name_trusted(txn);
+    txn.put(&tables::DEVICES, device.id, device);
+    txn.emit(
+        "identity.device_renamed",
+        device.id,
+        [("before", before), ("name", name.to_owned())],
+    );
 }
 
 /// Moves a device in the name index from `old` to `new`. An empty name has no entry.
@@ -391,6 +397,7 @@ pub(super) fn revoke(txn: &mut Txn<'_>, device: &mut Device, reason: &str) -> u3
     device.revoked_index = txn.index;
     device.reason = reason.to_owned();
     txn.put(&tables::DEVICES, id, device);
+    super::clones::remove(txn, id);
     ca::device_gone(txn, id);
     pairing::leave_key(txn, device);
     let certificates = revoke_all(txn, CertificateKind::Node, &id.to_string());

@@ -68,28 +68,43 @@ pub(super) fn label(txn: &mut Txn<'_>, command: &Label) -> Result<Reply, Reject>
     gained.retain(|name, value| before.get(name) != Some(value));
     let team = crate::teams::of_device(txn, id);
     crate::vault::check_labelling(txn, &gained, &team)?;
-    device.labels.retain(|name, _| !command.remove.contains(name));
-    device.labels.extend(command.set.clone());
-    if device.labels.len() > limits::LABELS {
-        let count = device.labels.len();
+    let mut labels = before.clone();
+    labels.retain(|name, _| !command.remove.contains(name));
+    labels.extend(command.set.clone());
+    if labels.len() > limits::LABELS {
+        let count = labels.len();
         return Err(Reject::new(Code::TooManyLabels, [&id, &count, &limits::LABELS]));
     }
-    if device.labels == before {
+    if labels == before {
         return Ok(Reply::done());
     }
-    let labels = device.labels.clone();
-    super::check_losses(txn, id, &crate::vault::Recipient { labels, team })?;
-    txn.put(&tables::DEVICES, id, &device);
+    let after = crate::vault::Recipient { labels, team };
+    super::check_losses(txn, id, &after)?;
     ownership::release_labels(txn, id, command.remove.iter());
-    let detail = [
-        ("labels", differences(&device.labels, &before)),
-        ("before", differences(&before, &device.labels)),
-        ("reason", command.reason.clone()),
-    ];
-    txn.emit("node.labelled", id, detail);
+    set_labels(txn, &mut device, after.labels, &command.reason);
     // A queued run may require the new labels.
     runs::fill(txn, id);
     Ok(Reply::done())
+}
+
+/// Stores a device with these operator labels, unless it has them.
+pub(crate) fn set_labels(
+    txn: &mut Txn<'_>,
+    device: &mut identity::Device,
+    labels: BTreeMap<String, String>,
+    reason: &str,
+) {
+    if device.labels == labels {
+        return;
+    }
+    let detail = [
+        ("labels", differences(&labels, &device.labels)),
+        ("before", differences(&device.labels, &labels)),
+        ("reason", reason.to_owned()),
+    ];
+    device.labels = labels;
+    txn.put(&tables::DEVICES, device.id, device);
+    txn.emit("node.labelled", device.id, detail);
 }
 
 /// The labels of `these` that `others` lacks or has with another value, as `name=value` separated by commas.

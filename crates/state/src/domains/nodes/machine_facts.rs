@@ -7,7 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use palyra_types::facts::{BUNDLE, CAUSE, CHECK, Health, INVENTORY, PORTS, STATE, check_of};
+use palyra_types::facts::{
+    BUNDLE, CAUSE, CHECK, CHOICE_MAX, CHOICES, Health, INVENTORY, PORTS, STATE, check_of,
+};
 
 use crate::ids::Id;
 use crate::read::Read;
@@ -98,7 +100,12 @@ impl Facts {
             states_in(&self.values).ne(states_in(new)) && cluster::has(r, Feature::Deployments);
         let changes_inventory =
             self.values.get(INVENTORY) != new.get(INVENTORY) && cluster::has(r, Feature::Inventory);
-        if changes_ports || changes_states || changes_inventory || self.bundles().ne(bundles_in(new)) {
+        let changes_choices = CHOICES
+            .iter()
+            .any(|name| self.values.get(*name) != new.get(*name))
+            && cluster::has(r, Feature::OwnerChoices);
+        let is_deliberate = changes_ports || changes_states || changes_inventory || changes_choices;
+        if is_deliberate || self.bundles().ne(bundles_in(new)) {
             (
                 &mut self.bundles_refilled_at,
                 limits::BUNDLE_FACTS_BURST,
@@ -127,6 +134,17 @@ impl Facts {
         self.values
             .get(palyra_types::facts::UNAVAILABLE)
             .map(String::as_str)
+    }
+}
+
+/// The bytes of the facts about the owner's choices that have their own limit.
+fn choices_size(r: &dyn Read, values: &BTreeMap<String, String>) -> usize {
+    let present = CHOICES.iter().filter_map(|name| values.get(*name));
+    let size = present.map(|value| value.len().min(CHOICE_MAX)).sum();
+    if size > 0 && cluster::has(r, Feature::OwnerChoices) {
+        size
+    } else {
+        0
     }
 }
 
@@ -163,6 +181,7 @@ impl ReportFacts {
         size -= ports
             .map_or(0, String::len)
             .min(limits::PORTS * (limits::PORT_NAME + 1));
+        size -= choices_size(r, &self.values);
         let has_checks = cluster::has(r, Feature::HealthChecks);
         let checks = Vec::from_iter(checks_in(&self.values).filter(|_| has_checks));
         for (name, value) in &checks {

@@ -77,6 +77,7 @@ fn judge(r: &dyn Read, own: &Teams, command: &Command) -> Verdict {
             identity::Action::RenewOperatorCertificate(_) | identity::Action::ConfirmCertificate(_) => Ok(()),
             identity::Action::RevokeDevice(it) => device(it.device_id),
             identity::Action::RemoveDevice(it) => device(it.device_id),
+            identity::Action::ReplaceDevice(it) => device(it.old_id).and(device(it.new_id)),
             identity::Action::RotateDevice(it) => device(it.device_id),
             identity::Action::RenameDevice(it) => {
                 // Two devices with one name make it ambiguous for those who see both.

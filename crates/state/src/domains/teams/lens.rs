@@ -60,7 +60,7 @@ const RULES: &[(Rule, &[u8])] = &[
     (Rule::Device, &[
         t::DEVICES.tag, t::BANS.tag, t::NODES.tag, t::FACTS.tag, t::NODES_UNHEALTHY.tag, t::NODES_DEGRADED.tag,
         t::QUEUE_LENGTHS.tag, t::SCHEMA_SETS.tag, t::DEVICE_TEAMS.tag, t::BUNDLE_OUTAGES.tag, t::FAILURES.tag,
-        t::INVENTORY_HISTORIES.tag,
+        t::INVENTORY_HISTORIES.tag, t::SUSPECTED_CLONES.tag,
     ]),
     (Rule::DeviceFirst, &[t::LOADS.tag]),
     (Rule::DeviceLast, &[t::DEVICES_BY_NAME.tag, t::NODES_BY_STATUS.tag, t::KEY_DEVICES.tag]),

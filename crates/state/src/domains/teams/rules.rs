@@ -150,8 +150,7 @@ fn assign(txn: &mut Txn<'_>, command: &Assign) -> Result<Reply, Reject> {
     let (id, team) = (command.device_id, command.team.as_str());
     introduce(txn, Teams::of([team]).as_ref())?;
     let device = identity::device(txn, id).ok_or_else(|| Reject::new(Code::NoSuchDevice, [&id]))?;
-    let before = of_device(txn, id);
-    if before == team {
+    if of_device(txn, id) == team {
         return Ok(Reply::done());
     }
     let after = Recipient {
@@ -160,10 +159,20 @@ fn assign(txn: &mut Txn<'_>, command: &Assign) -> Result<Reply, Reject> {
     };
     nodes::check_losses(txn, id, &after)?;
     vault::check_labelling(txn, &after.labels, team)?;
+    Ok(move_device(txn, device, team, &command.reason))
+}
+
+/// Moves a device to a team, and stops the work of its former team on it. The reply lists that work.
+pub(crate) fn move_device(txn: &mut Txn<'_>, device: identity::Device, team: &str, reason: &str) -> Reply {
+    let id = device.id;
+    let before = of_device(txn, id);
+    if before == team {
+        return Reply::done();
+    }
     put_device(txn, id, team);
     // Each team has a row of its own, which does not name the other.
     if !before.is_empty() {
-        let reason = if team.is_empty() { &command.reason } else { "" };
+        let reason = if team.is_empty() { reason } else { "" };
         txn.emit(
             "node.left_team",
             id,
@@ -174,12 +183,12 @@ fn assign(txn: &mut Txn<'_>, command: &Assign) -> Result<Reply, Reject> {
         txn.emit(
             "node.joined_team",
             id,
-            [(DETAIL, team.to_owned()), ("reason", command.reason.clone())],
+            [(DETAIL, team.to_owned()), ("reason", reason.to_owned())],
         );
     }
     pairing::on_team_changed(txn, device, team);
     if before.is_empty() {
-        return Ok(Reply::done());
+        return Reply::done();
     }
-    Ok(rights::end_on_device(txn, id, "the machine has left the team"))
+    rights::end_on_device(txn, id, "the machine has left the team")
 }

@@ -15,6 +15,7 @@ pub(crate) const EXTRA: Extra = Extra {
         operators("schedule.paused", &[]),
         operators("schedule.queued", &[]),
         operators("schedule.removed", &[]),
+        operators("schedule.moved", &[]),
         operators("schedule.replanned", &[]),
         operators("schedule.restored", &[]),
         operators("schedule.resumed", &[]),

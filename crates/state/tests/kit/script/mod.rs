@@ -236,6 +236,12 @@ fn identity_command(args: &mut Args<'_>, name: &str) -> Command {
             name: args.text("name"),
         }
         .into(),
+        "identity.replace_device" => identity::ReplaceDevice {
+            old_id: args.id("old"),
+            new_id: args.id("new"),
+            reason: args.text("reason"),
+        }
+        .into(),
         "identity.remove_device" => identity::RemoveDevice {
             device_id: args.id("device"),
             reason: args.text("reason"),

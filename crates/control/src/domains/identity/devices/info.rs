@@ -22,6 +22,7 @@ pub(crate) fn removed_info(view: &dyn Read, ban: Ban) -> wire::DeviceInfo {
         revoked_at: ban.revoked_at,
         revoked_by: ban.revoked_by,
         reason: ban.reason,
+        replaced_by: ban.replaced_by,
         ..Device::default()
     };
     wire::DeviceInfo {
@@ -54,6 +55,7 @@ pub(crate) fn device_info(view: &dyn Read, record: Device) -> wire::DeviceInfo {
         rotation: record.rotation.map(rotation_info),
         recovered_at_ms: record.recovered_at,
         labels: record.labels,
+        replaced_by: record.replaced_by.map(|id| id.to_string()).unwrap_or_default(),
         ..wire::DeviceInfo::default()
     }
 }

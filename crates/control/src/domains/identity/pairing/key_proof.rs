@@ -210,6 +210,7 @@ impl Control {
         Ok(Some(wire::ProveKeyResponse {
             state: RequestStatus::Approved.as_str().to_owned(),
             device_name: device.name,
+            now_ms: now,
             chain: chain_of(&view, certificate.fingerprint)?
                 .into_iter()
                 .map(Into::into)

@@ -18,9 +18,10 @@ use crate::components::outbox::Waiting;
 use crate::components::registry::Entry;
 use crate::control::Control;
 
-/// The revisions of the last deliveries. A revision may be large, and a wave delivers it many times.
+/// The revisions of the last deliveries. A revision may be large, and a wave delivers it many times. Each has the
+/// number of replacements in the view that it was read from, because a replacement changes its overrides.
 #[derive(Default)]
-struct Recent(Mutex<VecDeque<Arc<Wanted>>>);
+struct Recent(Mutex<VecDeque<(u64, Arc<Wanted>)>>);
 
 const RECENT: usize = 8;
 
@@ -116,11 +117,12 @@ fn is_in_doubt(view: &dyn Read, (name, serial): (&str, u64), bundle: &str) -> bo
 impl Control {
     fn wanted_by(&self, view: &dyn Read, rollout_id: Id) -> Option<Arc<Wanted>> {
         let recent = self.handle().local::<Recent>();
-        if let Some(found) = recent
+        let replacements = palyra_state::identity::replacements(view);
+        if let Some((_, found)) = recent
             .0
             .lock()
             .iter()
-            .find(|it| it.revision.rollout_id == rollout_id)
+            .find(|(count, wanted)| *count == replacements && wanted.revision.rollout_id == rollout_id)
         {
             return Some(Arc::clone(found));
         }
@@ -128,7 +130,7 @@ impl Control {
         let wanted = Arc::new(Wanted::new(view, revision));
         let mut recent = recent.0.lock();
         recent.truncate(RECENT - 1);
-        recent.push_front(Arc::clone(&wanted));
+        recent.push_front((replacements, Arc::clone(&wanted)));
         Some(wanted)
     }
 

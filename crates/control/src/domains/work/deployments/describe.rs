@@ -212,6 +212,7 @@ fn cause(view: &dyn Read, plan: &Plan, node: &NodeStatus) -> String {
     match &node.need {
         Need::Nothing => problem,
         Need::JobResult => join([problem, "its job is running".to_owned()]),
+        Need::Choices => "it waits for the deployment of its owner's choices".to_owned(),
         Need::Uncordon => join([known, "it is cordoned".to_owned()]),
         Need::Requeue | Need::RetryDelay if node.target.tries > 0 => match plan.latest.rollout.state() {
             State::Running => format!("{difference}; it gets another try"),

@@ -216,7 +216,12 @@ impl<'a> Updates<'a> {
         let target = plan.latest.target(view, device_id);
         let reported = plan.latest.wanted.reported(view, device_id);
         match plan.need(self.scene, &plan.latest, &target, &reported) {
-            Need::Nothing | Need::Wave | Need::JobResult | Need::Requeue | Need::RetryDelay => None,
+            Need::Nothing
+            | Need::Wave
+            | Need::Choices
+            | Need::JobResult
+            | Need::Requeue
+            | Need::RetryDelay => None,
             Need::Uncordon => Some("the machine is cordoned".to_owned()),
             Need::ManualRetry | Need::RetriesExhausted | Need::Blocked(_) | Need::Conflict(_) => {
                 Some(format!("the deployment {name} is stuck on the machine"))

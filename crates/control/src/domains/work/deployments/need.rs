@@ -30,6 +30,8 @@ pub(crate) enum Need {
     RetryDelay,
     /// It is cordoned.
     Uncordon,
+    /// It is new, and waits for the deployment of its owner's choices, which name the keys that sign releases.
+    Choices,
     /// It has failed before the revision was complete, so only an operator retries it.
     ManualRetry,
     /// It has used all its tries.
@@ -138,6 +140,9 @@ impl Plan {
         }
         if let Some(obstacle) = obstacle(scene, release, id) {
             return obstacle;
+        }
+        if self.awaits_choices(view, id) {
+            return Need::Choices;
         }
         if target.is_failure() {
             if !rollout.is_complete() {

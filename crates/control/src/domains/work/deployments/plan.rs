@@ -6,9 +6,10 @@
 use std::sync::OnceLock;
 
 use palyra_state::deployments::{self, Deployment, Revision, Set};
+use palyra_state::names::KEYS;
 use palyra_state::policy::Principal;
 use palyra_state::rollouts::{self, Candidate, Rollout, State, Target, TargetState};
-use palyra_state::{Code, Id, Read, Reject, teams};
+use palyra_state::{Code, Id, Read, Reject, facts, nodes, teams};
 
 use super::need::aim;
 use super::wanted::Wanted;
@@ -92,6 +93,8 @@ pub(crate) struct Plan {
     /// The last completed revision, if that is another one and has not been stopped.
     earlier: Option<Release>,
     rivals: Vec<Rival>,
+    /// The selectors of the deployments of owners' choices, unless this is one.
+    of_choices: Vec<Matcher>,
     /// The number and the rollout of each stored revision, the oldest first. Read on first use, as revisions are large.
     history: OnceLock<Vec<(u32, Id)>>,
 }
@@ -121,7 +124,13 @@ impl Plan {
         });
         // A deployment that the caller may not see is a rival too. A team cannot hold back one of the whole fleet.
         let has_teams = latest.wanted.revision.spec.teams.is_some();
-        let rivals = deployments::all(view.whole())
+        let all = deployments::all(view.whole());
+        let of_choices = all
+            .iter()
+            .filter(|other| other.bundle == KEYS && deployment.bundle != KEYS && other.teams.is_none())
+            .map(|other| Matcher::new(&other.selector, None))
+            .collect();
+        let rivals = all
             .into_iter()
             .filter(|other| other.bundle == deployment.bundle && other.name != deployment.name)
             .filter(|other| has_teams || other.teams.is_none())
@@ -132,6 +141,7 @@ impl Plan {
             latest,
             earlier,
             rivals,
+            of_choices,
             history: OnceLock::new(),
         }
     }
@@ -197,6 +207,26 @@ impl Plan {
             .filter(|earlier| earlier.rollout.id == rollout.id && earlier.wanted.matcher.matches(view, id))
     }
 
+    /// Whether a node has an audience but no signed choices yet, and a deployment will bring it some. Until then it may
+    /// trust only its owner's key, and a job would pause the deployment or use up its tries.
+    pub(super) fn awaits_choices(&self, view: &dyn Read, id: Id) -> bool {
+        if self.of_choices.is_empty() {
+            return false;
+        }
+        let reported = nodes::reported_facts(view, id);
+        // A node that has only just connected has not said yet whether it has an audience.
+        if reported.values.is_empty() {
+            return true;
+        }
+        let is_selected = self
+            .of_choices
+            .iter()
+            .any(|matcher| matcher.matches(view.whole(), id));
+        let has_bundle = reported.bundles().any(|(name, _)| name == self.deployment.bundle);
+        let has_choices = reported.bundles().any(|(name, _)| name == KEYS);
+        is_selected && reported.values.contains_key(facts::AUDIENCE) && !has_choices && !has_bundle
+    }
+
     /// Another deployment that could change the node. One that is not approved or not allowed there blocks nothing.
     pub(super) fn rival(&self, view: &dyn Read, evaluator: &Evaluator, id: Id) -> Option<&str> {
         let found = self
@@ -251,7 +281,8 @@ impl Plan {
             return;
         };
         candidate.has_conflict = self.rival(view, evaluator, id).is_some();
-        let Ok((config, _)) = release.wanted.config(view, id) else {
+        let config = release.wanted.config(view, id).ok();
+        let Some((config, _)) = config.filter(|_| !self.awaits_choices(view, id)) else {
             candidate.is_unconfigured = true;
             return;
         };

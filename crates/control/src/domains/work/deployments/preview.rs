@@ -13,7 +13,7 @@ use crate::base::selector::name_or_id;
 use crate::domains::work::rollouts::bundles::Reported;
 use crate::domains::work::rollouts::downloads::Downloads;
 use crate::domains::work::rollouts::results::Names;
-use crate::domains::work::rollouts::selection::{Matcher, selected, selector_warnings};
+use crate::domains::work::rollouts::selection::{Matcher, selected, selector_warnings, trusted_name};
 use crate::domains::work::rollouts::{bundles, pacing};
 
 /// Names a secret of which the node has a later value than the revision, as it may after a restore.
@@ -42,6 +42,11 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
     let spec = &wanted.revision.spec;
     let mut groups = BTreeMap::<String, Names>::new();
     let mut idle = spec.overrides.clone();
+    idle.retain(|layer| {
+        layer
+            .device_id
+            .is_none_or(|id| trusted_name(view.whole(), id).is_some())
+    });
     let mut is_empty = true;
     for (id, node) in plan.nodes(view) {
         is_empty = false;
@@ -86,6 +91,7 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
             format!("no selected node has the operator label {labels}, which `palyra node label NODE {labels}` sets")
         }
     }));
+    all.extend(wanted.orphan_warning(view));
     all.extend(selector_warnings(view, &spec.selector));
     all.extend(pacing::short_soak_warning(&spec.pace, scene.notice_ms).filter(|_| spec.pace.soak_ms > 0));
     if approvals::rollout_needs_approval(view, 0, true) && plan.latest.rollout.approval_id.is_none() {

@@ -180,7 +180,7 @@ fn override_of(
     };
     Ok(Override {
         labels,
-        device_id,
+        device_id: device_id.map(|id| identity::present_device(view, id)),
         settings: checked("overrides", content, rules, &asked.settings)?,
     })
 }

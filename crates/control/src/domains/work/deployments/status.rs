@@ -58,9 +58,12 @@ impl SyncState {
             _ if !is_available => SyncState::Offline,
             Need::Blocked(_) => SyncState::Stuck,
             Need::Nothing => SyncState::Current,
-            Need::Wave | Need::JobResult | Need::Requeue | Need::RetryDelay | Need::Uncordon => {
-                SyncState::Behind
-            }
+            Need::Wave
+            | Need::JobResult
+            | Need::Requeue
+            | Need::RetryDelay
+            | Need::Uncordon
+            | Need::Choices => SyncState::Behind,
         }
     }
 
@@ -214,6 +217,7 @@ pub(super) fn info_with(scene: &Scene<'_>, plan: &Plan, nodes: wire::NodeCounts)
             String::new()
         },
         held: Some(!deployment.paused.is_empty()),
+        warnings: Vec::from_iter(plan.latest.wanted.orphan_warning(scene.view)),
     }
 }
 

@@ -1,12 +1,15 @@
 //! [`Wanted`]: a revision with its bundle, the configuration that it gives each node, and whether a node reports it.
 
+use std::collections::BTreeSet;
+use std::sync::OnceLock;
+
 use palyra_bundle::{Config, Report, Rules};
 use palyra_state::bundles::{self, Content};
 use palyra_state::deployments::{Pinned, Revision};
-use palyra_state::{Id, Read, vault};
+use palyra_state::{Id, Read, identity, vault};
 
 use crate::domains::work::rollouts::bundles::Reported;
-use crate::domains::work::rollouts::selection::Matcher;
+use crate::domains::work::rollouts::selection::{Matcher, trusted_name};
 
 /// A revision with its bundle. It never changes.
 pub(crate) struct Wanted {
@@ -17,6 +20,8 @@ pub(crate) struct Wanted {
     pub(super) matcher: Matcher,
     /// The digest that a node with this version reports; `None` if the bundle was removed.
     digest: Option<String>,
+    /// The names of the revoked or removed machines that have an override. Read on first use.
+    orphans: OnceLock<BTreeSet<String>>,
 }
 
 impl Wanted {
@@ -29,6 +34,7 @@ impl Wanted {
         let content = content.unwrap_or_default();
         Wanted {
             digest,
+            orphans: OnceLock::new(),
             rules: Rules::decode(&content.settings),
             matcher: Matcher::new(&spec.selector, spec.teams.as_ref()),
             content,
@@ -41,6 +47,7 @@ impl Wanted {
     /// Errors: what the node lacks, and how to supply it.
     pub(super) fn config(&self, view: &dyn Read, id: Id) -> Result<(Config, Vec<&Pinned>), String> {
         let spec = &self.revision.spec;
+        self.check_predecessor(view, id)?;
         let mut pins = Vec::new();
         let needs_labels = !spec.overrides.is_empty() || !self.content.secrets.is_empty();
         let machine = needs_labels.then(|| vault::Recipient::of(view, id));
@@ -86,6 +93,66 @@ impl Wanted {
             pins.push(pin);
         }
         Ok((config, pins))
+    }
+
+    /// The machines that have an override, and are revoked or removed without a successor.
+    fn orphans<'a>(&'a self, view: &'a dyn Read) -> impl Iterator<Item = Id> + 'a {
+        let overridden = self
+            .revision
+            .spec
+            .overrides
+            .iter()
+            .filter_map(|layer| layer.device_id);
+        overridden.filter(move |id| trusted_name(view.whole(), *id).is_none())
+    }
+
+    /// A warning about the overrides that name no machine.
+    pub(super) fn orphan_warning(&self, view: &dyn Read) -> Option<String> {
+        let mut orphans = self.orphans(view);
+        let first = orphans.next()?;
+        let (name, next) = match identity::device_name(view, first) {
+            Some(name) => (
+                name,
+                format!("run `palyra node replace {first} NEW`, or remove it"),
+            ),
+            None => (first.to_string(), "remove it".to_owned()),
+        };
+        let others = match orphans.count() {
+            0 => String::new(),
+            count => format!(", like {count} more"),
+        };
+        Some(format!(
+            "the override for {name} names no trusted machine{others}; {next}"
+        ))
+    }
+
+    /// Refuses a node that has got the name of a machine with an override, and not that override. It would otherwise
+    /// start with the values of other machines, such as its neighbour's number.
+    fn check_predecessor(&self, view: &dyn Read, id: Id) -> Result<(), String> {
+        let names = self.orphans.get_or_init(|| {
+            let orphans = self.orphans(view);
+            orphans
+                .filter_map(|id| identity::device_name(view.whole(), id))
+                .collect()
+        });
+        if names.is_empty() {
+            return Ok(());
+        }
+        let Some(name) = trusted_name(view, id).filter(|name| names.contains(name)) else {
+            return Ok(());
+        };
+        let mut overrides = self.revision.spec.overrides.iter();
+        if overrides.any(|layer| layer.device_id == Some(id)) {
+            return Ok(());
+        }
+        let mut orphans = self.orphans(view);
+        let earlier = orphans.find(|id| identity::device_name(view.whole(), *id).as_ref() == Some(&name));
+        earlier.map_or(Ok(()), |earlier| {
+            Err(format!(
+                "the override for {name} belongs to an earlier machine of that name; run `palyra node replace \
+                 {earlier} {name}`, or apply the deployment's file again"
+            ))
+        })
     }
 
     pub(super) fn reported(&self, view: &dyn Read, id: Id) -> Reported {

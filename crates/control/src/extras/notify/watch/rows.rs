@@ -18,8 +18,8 @@ use super::presence::is_selected;
 use super::{conditions, patching};
 use crate::base::selector::{device_label, with_device_name};
 use crate::extras::notify::events::{
-    APPROVAL_WAITING, DEPLOYMENT_COMPLETED, DEPLOYMENT_STUCK, JOB_FAILED, JOURNAL_GAP, PATCHING_SUMMARY,
-    ROLLOUT_FINISHED, ROLLOUT_PAUSED, SCHEDULE_FAILING, WORKER_QUARANTINED,
+    APPROVAL_WAITING, DEPLOYMENT_COMPLETED, DEPLOYMENT_STUCK, JOB_FAILED, JOURNAL_GAP, NODE_CLONED,
+    PATCHING_SUMMARY, ROLLOUT_FINISHED, ROLLOUT_PAUSED, SCHEDULE_FAILING, WORKER_QUARANTINED,
 };
 use crate::extras::notify::format::timestamp;
 
@@ -38,7 +38,7 @@ struct Source {
 }
 
 /// A pause comes before the end, so that the messages of one pass are in that order.
-const SOURCES: [Source; 7] = [
+const SOURCES: [Source; 8] = [
     Source {
         action: "dispatch.finished",
         kind: JOB_FAILED,
@@ -80,6 +80,12 @@ const SOURCES: [Source; 7] = [
         kind: WORKER_QUARANTINED,
         many: ("workers were quarantined", "/workers"),
         report: worker,
+    },
+    Source {
+        action: "identity.clone_suspected",
+        kind: NODE_CLONED,
+        many: ("nodes may have been cloned", "/devices"),
+        report: clone,
     },
 ];
 
@@ -282,7 +288,7 @@ fn is_wanted(batch: &Batch<'_>, selector: &Selector, kind: &str, id: Id, row: &R
                 && !is_known()
         }
         ROLLOUT_FINISHED => !batch.wants(PATCHING_SUMMARY) || !patching::is_routine_rollout(batch.view, id),
-        WORKER_QUARANTINED => is_selected(batch.view, selector, id),
+        WORKER_QUARANTINED | NODE_CLONED => is_selected(batch.view, selector, id),
         _ => true,
     }
 }
@@ -416,6 +422,14 @@ fn approval(batch: &Batch<'_>, row: &Row, id: Id) -> Report {
     .with("requested_by", by)
     .with("expires_at", &timestamp(expires_at))
     .see("/approvals".to_owned(), format!("palyra approval describe {id}"))
+}
+
+fn clone(batch: &Batch<'_>, row: &Row, id: Id) -> Report {
+    let name = device_label(batch.view, id);
+    let title = format!("Node {name} may have been cloned");
+    let summary = "two machines seem to use its identity, as after imaging an enrolled machine";
+    let next = with_device_name(batch.view, id, &format!("palyra device describe {id}"));
+    Report::new(Severity::Critical, title, &row.subject, &name, summary).see(format!("/nodes/{id}"), next)
 }
 
 fn worker(batch: &Batch<'_>, row: &Row, id: Id) -> Report {

@@ -1,21 +1,7 @@
 #!/bin/sh
 # Installs palyra-agent, pairs this machine and starts the agent. `palyra pairing key create` prints the line that
 # downloads this script, checks its SHA-256 and runs it. The script holds the SHA-256 of each program.
-#
-#   standard input      the enrolment key
-#   arguments           options of `palyra-agent start`, such as --label, --ssh and --proxy, and these:
-#   --manage A,B        run unprivileged with the root runner, and enable the standard capabilities for these units
-#   --port NAME=ADDRESS with --manage: let the cluster connect to this port. Can be repeated
-#   --files DIR         with --manage: let the cluster copy files to and from this directory
-#   --trust-key KEY     an SSH public key that may sign upgrades of the agent. Can be repeated
-#   --trust-bundles A,B the bundles that these keys may sign. Default: palyra-agent
-#   --trust-root        these bundles may run programs as root
-#   --trust-paths A,B   these bundles may write these system files. With it, --trust-root allows nothing else
-#   --trust-services    these bundles may have services
-#   --trust-containers  these bundles may have containers
-#   --trust-devices A,B these bundles may have containers that use these devices
-#   PALYRA_FROM         the replicas to download from: HOST:PORT, separated by spaces
-#   PALYRA_INSTALL_DIR  the directory for the program. Default: /usr/local/bin for root, else ~/.local/bin
+# shellcheck disable=SC2034,SC2154 # The replica joins the three parts of the script, which share their variables.
 #
 # Only the last line runs anything, so a truncated script does nothing.
 
@@ -27,12 +13,12 @@ download_of() {
     esac
 }
 
-say() { printf '%s\n' "$*" >&2; }
+say() { printf '%s\n' "$*" >&2 || true; }
 has() { command -v "$1" >/dev/null 2>&1; }
-# Quotes a path for a command that the user may paste.
+# Quotes a word for a shell.
 quoted() {
     case $1 in
-        *[!A-Za-z0-9/._-]*) printf "'%s'" "$(printf '%s' "$1" | sed "s/'/'\\\\''/g")" ;;
+        '' | *[!A-Za-z0-9/._-]*) printf "'%s'" "$(printf '%s' "$1" | sed "s/'/'\\\\''/g")" ;;
         *) printf '%s' "$1" ;;
     esac
 }
@@ -56,18 +42,29 @@ fetch() {
     fi
 }
 
-choose_platform() {
-    case $(uname -s)/$(uname -m) in
+choose_platform() { # choose_platform SYSTEM MACHINE
+    case $1/$2 in
         Linux/x86_64 | Linux/amd64) platform=linux-x86_64 ;;
         Linux/aarch64* | Linux/arm64) platform=linux-aarch64 ;;
         Linux/armv7* | Linux/armv8*) platform=linux-armv7 ;;
-        *) fail "this script cannot install on $(uname -s) $(uname -m)" \
+        *) fail "this script cannot install on $1 $2" \
             "install palyra-agent by hand, then: palyra-agent start --ticket-file FILE" ;;
     esac
     download=$(download_of "$platform")
     [ -n "$download" ] || fail "the replica has no agent for $platform; nothing was installed" \
         "add palyra-agent-$platform to http.agents on each replica, then: palyra pairing key get NAME --install"
     size=${download% *} sum=${download#* }
+}
+
+# Prints the value of the last --data-dir.
+data_option() {
+    named='' previous=''
+    for word; do
+        [ "$previous" != --data-dir ] || named=$word
+        case $word in --data-dir=*) named=${word#*=} ;; esac
+        previous=$word
+    done
+    printf '%s' "$named"
 }
 
 choose_directories() {
@@ -82,12 +79,8 @@ choose_directories() {
         bin=${HOME:?}/.local/bin data=$usual
     fi
     bin=${PALYRA_INSTALL_DIR:-$bin}
-    data=${PALYRA_NODE_DIR:-$data} previous=''
-    for word; do
-        [ "$previous" != --data-dir ] || data=$word
-        case $word in --data-dir=*) data=${word#*=} ;; esac
-        previous=$word
-    done
+    named=$(data_option "$@")
+    data=${named:-${PALYRA_NODE_DIR:-$data}}
     [ "$data" = "$usual" ] || export PALYRA_NODE_DIR="$data"
     # This script made the unit, and --manage has given the directory to the agent's user.
     if [ "$(id -u)" = 0 ] && [ -e /etc/palyra/runner.toml ] &&
@@ -168,67 +161,57 @@ download() {
             "if the cluster was upgraded, get the current line: palyra pairing key get NAME --install"
     done
     fail "no replica sent the whole program; nothing was installed" \
-        "check the network, the proxy and the free space in $bin, then run this line again"
+        "check the network, the proxy and the free space in $image$bin, then run this line again"
 }
 
-install_program() {
-    agent=$bin/palyra-agent
+# Downloads the platform's program, unless it is installed. Sets `candidate` to the file that has it.
+fetch_program() {
+    agent=$image$bin/palyra-agent
+    candidate=$agent
     if [ -x "$agent" ] && [ "$(digest "$agent")" = "$sum" ]; then return; fi
     # The file is on the target's file system, so that renaming it is atomic.
-    { mkdir -p "$bin" && partial=$(mktemp "$bin/.palyra-agent.XXXXXX"); } ||
-        fail "cannot write to $bin" "set PALYRA_INSTALL_DIR to another directory"
+    { mkdir -p "$image$bin" && partial=$(mktemp "$image$bin/.palyra-agent.XXXXXX"); } ||
+        fail "cannot write to $image$bin" "set PALYRA_INSTALL_DIR to another directory"
     trap 'rm -f "$partial"' EXIT
     trap 'exit 1' HUP INT TERM
     download
     chmod 755 "$partial"
-    "$partial" --version >/dev/null || fail "the program does not run here; nothing was installed" \
-        "if $bin is mounted with noexec, set PALYRA_INSTALL_DIR to another directory"
+    candidate=$partial
+}
+
+# Lets the downloaded program check its options, before anything is changed. It prints its help only if they are valid.
+check_options() {
+    "$candidate" --version >/dev/null || fail "the program does not run here; nothing was installed" \
+        "if $image$bin is mounted with noexec, set PALYRA_INSTALL_DIR to another directory"
+    # A replica may offer the program of an earlier release, which cannot check the options of `manage`.
+    if [ -n "$owner" ] || "$candidate" manage --help 2>/dev/null | grep -q -e --dry-run; then
+        [ -z "$units" ] || complaint=$(manage "$candidate" --dry-run 2>&1) || {
+            code=$?
+            say "$complaint"
+            exit $code
+        }
+    fi
+    "$candidate" install "$@" --help >/dev/null || {
+        say "Nothing was installed. To list the options, add --help."
+        exit 2
+    }
+}
+
+install_program() {
+    [ "$candidate" != "$agent" ] || return 0
     [ ! -e "$agent" ] || replaced=yes
-    sync "$partial" 2>/dev/null || sync
-    mv -f "$partial" "$agent"
+    sync "$candidate" 2>/dev/null || sync
+    mv -f "$candidate" "$agent"
     say "installed $agent"
 }
 
-# Checks the values of --trust-key and --trust-bundles, which become strings in a TOML file.
-add_trusted() {
-    case $1 in
-        ssh-*\ AAAA* | ecdsa-*\ AAAA* | sk-*\ AAAA*) blob=${1#* } && signer="${1%% *} ${blob%%[ "$cr"]*}" ;;
-        *) signer='?' ;;
-    esac
-    case $signer in
-        *[!A-Za-z0-9+/=@.\ -]*) fail "--trust-key needs one SSH public key; nothing was installed" \
-            "write the text of the .pub file: --trust-key 'ssh-ed25519 AAAA...'" ;;
-    esac
-    signers="$signers$signer,"
-}
-
-trusted_list() {
-    case ,$bundles, in
-        *,,* | *[!A-Za-z0-9,*._-]*) fail "--trust-bundles needs names with commas; nothing was installed" \
-            "for example: --trust-bundles 'palyra-agent,acme-*'" ;;
-    esac
-    IFS=,
-    for signer in $signers; do
-        printf '[[key]]\npublic_key = "%s"\n' "$signer"
-        list_line bundles "$bundles"
-        [ -z "$root$paths" ] || echo 'root = true'
-        list_line paths "$paths"
-        [ -z "$services" ] || echo 'services = true'
-        [ -z "$containers$devices" ] || echo 'containers = true'
-        list_line devices "$devices"
-        echo
-    done
-}
-
-list_line() { # list_line KEY A,B
-    [ -z "$2" ] || printf '%s = ["%s"]\n' "$1" "$(printf '%s' "$2" | sed 's/,/", "/g')"
-}
-
-check_paths() { # check_paths OPTION=A,B
-    case ,${1#*=}, in
-        *,[!/]* | *[!A-Za-z0-9,/*._@+-]*) fail "${1%%=*} needs absolute paths with commas; nothing was installed" \
-            "for example: --trust-paths /etc/chrony,/etc/hosts --trust-devices '/dev/ttyUSB*'" ;;
-    esac
+manage() { # manage PROGRAM OPTION...
+    program=$1
+    shift
+    [ -z "$owner" ] || set -- "$@" --owner "$owner"
+    [ -z "$audience" ] || set -- "$@" --audience "$audience"
+    # shellcheck disable=SC2086 # add_offer has checked that these words have no spaces.
+    "$program" manage "$@" --units "$units" $offers $usual_ssh
 }
 
 # With --manage, an upgrade of the agent also replaces the root runner, so a pattern such as '*' does not allow it.
@@ -247,20 +230,23 @@ warn_of_pattern() {
 
 # Writes the list as root, so that the agent's user cannot change it. It never replaces the owner's own list.
 install_trusted() {
-    keys=/etc/palyra/trusted-keys.toml
-    if [ -e $keys ]; then
-        [ "$(cat $keys)" = "$list" ] || fail "$keys has other entries; nothing was installed" \
+    keys=$image/etc/palyra/trusted-keys.toml
+    # The owner's signed files decide from the time that the list has choices.
+    [ -z "$owner" ] || ! grep -qs '^\[machine\]' "$keys" || return 0
+    if [ -e "$keys" ]; then
+        [ "$(cat "$keys")" = "$list" ] || fail "$keys has other entries; nothing was installed" \
             "add the key to that file, and run this line without --trust-key"
         return
     fi
     sudo=''
     [ "$(id -u)" = 0 ] || sudo=sudo
+    # shellcheck disable=SC2016 # The inner shell expands its argument.
     printf '%s\n' "$list" |
-        $sudo sh -c "umask 022 && mkdir -p ${keys%/*} && cat >$keys.new && sync && mv $keys.new $keys" ||
+        $sudo sh -c 'umask 022 && mkdir -p "${0%/*}" && cat >"$0.new" && sync && mv "$0.new" "$0"' "$keys" ||
         fail "cannot write $keys as root; nothing was installed" "run this line as root, or as a user who may use sudo"
     say "installed $keys"
     replaced=yes
-    [ -n "$sudo" ] || [ -d /run/systemd/system ] ||
+    [ -n "$sudo" ] || [ "$mode" = image ] || [ -d /run/systemd/system ] ||
         say "warning: an agent that runs as root accepts $keys only on a read-only mount"
 }
 
@@ -283,27 +269,17 @@ await_session() {
     say "warning: the agent has not connected yet, and keeps trying"
 }
 
-check_units() {
-    case $1 in
-        '' | -* | *[!A-Za-z0-9,:@._\ \\-]*) fail "--manage needs systemd units with commas; nothing was installed" \
-            "for example: --manage till,cups or --manage none" ;;
-    esac
+check_manageable() {
     [ -d /run/systemd/system ] || fail "--manage needs systemd, which does not run here; nothing was installed" \
         "leave --manage out: the agent and its jobs then run as the user who pastes the line"
     [ "$(id -u)" = 0 ] || fail "--manage needs root; nothing was installed" "put sudo before sh in the line"
 }
 
-add_offer() {
-    case $1 in
-        *[!A-Za-z0-9=:/._\[\]-]*) ;;
-        --port=?*=?* | --files=/*) offers="$offers $1" && return ;;
-    esac
-    fail "${1%%=*} has an invalid value; nothing was installed" "for example: --port metrics=9100 --files /srv/exchange"
-}
-
 # The agent saves the proxy variables itself, because a service does not inherit them.
 start_agent() {
     if [ "$(id -u)" = 0 ] && [ -d /run/systemd/system ]; then
+        # A restart of the agent cuts `palyra ssh`, through which this script may run.
+        trap '' HUP PIPE
         with_key install --system "$@" >/dev/null
         systemctl daemon-reload
         unit=palyra-node
@@ -312,8 +288,7 @@ start_agent() {
         # This ends an agent that was started by hand, so that systemd can take over.
         systemctl is-active --quiet $unit || "$agent" stop --data-dir "$data" >/dev/null
         [ "$replaced" = no ] || systemctl try-restart $unit
-        # shellcheck disable=SC2086 # add_offer has checked that these words have no spaces.
-        [ -z "$units" ] || "$agent" manage --data-dir "$data" --units "$units" $offers >&2
+        [ -z "$units" ] || manage "$agent" --data-dir "$data" >&2
         systemctl start $unit
         await_session
         say "The service $unit runs. To check it: $(quoted "$agent") status --data-dir $(quoted "$data")"
@@ -327,55 +302,20 @@ start_agent() {
     esac
 }
 
-main() {
-    set -euf
-    umask 022
-    # If the line was saved with CRLF, its last option ends with a carriage return.
-    cr=$(printf '\r')
-    option='' signers='' bundles='' list='' units='' offers='' root='' services='' replaced=no
-    containers='' paths='' devices=''
-    for word; do
-        shift
-        [ "$word" != "$cr" ] || continue
-        word=$option${word%"$cr"} option=''
-        case $word in
-            --trust-key | --trust-bundles | --trust-paths | --trust-devices) option=$word= ;;
-            --manage | --port | --files) option=$word= ;;
-            --manage=*) check_units "${word#*=}" && units=${units:+$units,}${word#*=} ;;
-            --port=* | --files=*) add_offer "$word" ;;
-            --ssh | --ssh=*) replaced=yes && set -- "$@" "$word" ;;
-            --trust-root) root=yes ;;
-            --trust-services) services=yes ;;
-            --trust-containers) containers=yes ;;
-            --trust-paths=*) check_paths "$word" && paths=${paths:+$paths,}${word#*=} ;;
-            --trust-devices=*) check_paths "$word" && devices=${devices:+$devices,}${word#*=} ;;
-            --trust-key=*) add_trusted "${word#*=}" ;;
-            --trust-bundles=*) bundles=${word#*=} ;;
-            *) set -- "$@" "$word" ;;
-        esac
-    done
-    case $option in --manage=) check_units '' ;; --port= | --files=) add_offer "$option" ;; esac
-    [ -z "$offers" ] || [ -n "$units" ] ||
-        fail "--port and --files need --manage; nothing was installed" "add --manage none"
-    if [ -n "$option" ] || { [ -n "$bundles$root$services$containers$paths$devices" ] && [ -z "$signers" ]; }; then
-        fail "a --trust option is incomplete; nothing was installed" "write: --trust-key 'ssh-ed25519 AAAA...'"
-    fi
-    [ -z "$signers" ] || list=$(bundles=${bundles:-palyra-agent} trusted_list)
-    key=
-    [ -t 0 ] || key=$(cat)
-    exec </dev/null
-    [ -n "${PALYRA_FROM:-}" ] ||
-        fail "PALYRA_FROM is not set" "use the line from: palyra pairing key get NAME --install"
-    has sha256sum || has openssl || fail "cannot check a download" "install sha256sum or openssl"
-    choose_platform
+install_now() {
+    [ -z "$units" ] || check_manageable
+    choose_platform "$(uname -s)" "$(uname -m)"
     choose_directories "$@"
     [ -n "$key" ] || [ -e "$data/identity/node.json" ] ||
         fail "there is no enrolment key on standard input" "check the name of the key file at the start of the line"
+    # A machine that gets its owner later keeps the ports that it has.
+    if [ -e /etc/palyra/runner.toml ] || grep -qs -e ' --ssh' /etc/systemd/system/palyra-node.service; then
+        usual_ssh=''
+    fi
     warn_of_volatile_data
+    fetch_program
+    check_options "$@"
     [ -z "$list" ] || install_trusted
     install_program
     start_agent "$@"
-    [ -z "$units" ] || { [ -n "$root" ] && [ -z "$paths" ]; } || warn_of_pattern
 }
-
-{ main "$@"; exit; }
