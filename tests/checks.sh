@@ -43,7 +43,7 @@ check parts   console-basics    suite console form_input_survives markup_in_user
 check parts   api-story         suite api story
 check parts   week-basics       suite week disks services patches true_checks inventory unit_logs last_night \
     disruptions root_jobs root_bundles applications deployments migration conversion containers system_files logins \
-    tools scrapes access contractor cuts restored theft
+    tools scrapes access owner_file replacement contractor cuts restored theft
 
 check full    real-registry     real registry 25 --nemesis power,partition:leader
 check full    upgrade-from-0.3  rolling_upgrade f36e38c
@@ -142,7 +142,7 @@ lint_scripts() {
         cluster/{measure-ssh,progress,workers.sh,example/api-call,example/bundle/greet} wasm/build \
         cluster/example/pipelines/web/build cluster/example/orders/make-images \
         crates/capability/src/standard/*.sh crates/runner/src/containers/container.sh \
-        crates/server/src/handlers/api/install.sh packaging/{removal.sh,deb/*} \
+        crates/server/src/handlers/api/install/*.sh packaging/{removal.sh,deb/*} \
         packaging/{build-agent,build-windows-agent,package-agent,lib.sh,agent/{setup,postinst,prerm,postrm}}
 }
 

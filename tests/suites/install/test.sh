@@ -125,6 +125,32 @@ other_platforms() {
     done
 }
 
+# The image is for another processor, and its program is a text that cannot run here.
+mounted_image() {
+    local options="--image '$run/the image' --name 'pi-{serial}' --manage till" current
+    mkdir -p 'the image'/usr/{lib/systemd,local} outside
+    fails 1 'has no systemd' paste_as_root "$line $options"
+    { head -c 18 /bin/sh; printf '\267\0'; } >'the image/usr/lib/systemd/systemd'
+    ln -s "$run/outside" 'the image/usr/local/bin'
+    fails 1 'leads out of the image' paste_as_root "$line $options"
+    rm 'the image/usr/local/bin'
+    echo 'for a Raspberry Pi' >bin/agents/palyra-agent-linux-aarch64
+    current="cat shops.key | $(palyra pairing key get shops --install | cut -d '|' -f 2-)"
+    fails 2 "unexpected argument '--lable'" paste_as_root "$current $options --lable a=b"
+    fails 2 'the placeholders are' paste_as_root "$current --image 'the image' --name 'pi-{serail}'"
+    fails 2 N1181 paste_as_root "$current $options --link metered --transport quic"
+    fails 2 'needs an enrolment key' paste_as_root "${current/cat shops.key/echo palyra-ticket.AgAA} $options"
+    fails 1 'not an absolute path' paste_as_root "$current $options --capabilities own.toml"
+    is_empty 'the image/usr/local'
+    says 'has no identity' paste_as_root "$current $options"
+    cmp bin/agents/palyra-agent-linux-aarch64 'the image/usr/local/bin/palyra-agent'
+    says '^600$' stat -c %a 'the image/etc/palyra/first-boot/key'
+    says "first-boot --name 'pi-{serial}' '--manage=till'" cat 'the image/etc/palyra/first-boot/run'
+    says 'has no identity' paste_as_root "$current $options --without-key"
+    fails 1 '' grep -rq palyra-ticket 'the image'
+    rm bin/agents/palyra-agent-linux-aarch64
+}
+
 other_tools() {
     local tool
     if command -v busybox >/dev/null; then
@@ -219,7 +245,8 @@ cd "$run"
 ip link set lo up
 birth
 await 60 "the feature level of enrolment keys" says '; feature level [5-9]' palyra cluster status
-for step in the_guide pasted_hints denied_reload altered_downloads other_platforms other_tools from_the_bundle as_root_with_systemd upgrade; do
+for step in the_guide pasted_hints denied_reload altered_downloads other_platforms mounted_image other_tools from_the_bundle \
+    as_root_with_systemd upgrade; do
     say "== $step"
     $step
 done

@@ -20,9 +20,9 @@ remove_audited() {
     done
 }
 audit() { palyra inventory "$@" -l site=audit; }
-switch_off() {
+switch_off() { # switch_off MACHINE [NODE]
     lab stop "$1"
-    await 60 "$1 to be offline" says "^$1 " palyra node ls --status offline
+    await 60 "$1 to be offline" says "^${2:-$1} " palyra node ls --status offline
 }
 rows_of() { palyra journal --last 1000 --subject "$1" -o jsonl | grep -c node.facts_changed; }
 

@@ -11,7 +11,7 @@ parts=${*:-disks services patches true_checks package_jobs dnf4_updates dnf5_upd
     root_jobs root_off root_bundles applications deployments pipelines upgrade
     conversion migration damage half_alive failed_rotation single_rollback check_with_secret other_systems full_disk
     containers changes large_image system_files released_service package released_agent logins tools scrapes access
-    contractor cuts restored site_lost signers theft}
+    images owner_file replacement contractor cuts restored site_lost signers theft}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-week.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR
@@ -28,6 +28,7 @@ source=$PWD
 . tests/suites/week/containers.sh
 . tests/suites/week/system_files.sh
 . tests/suites/week/installations.sh
+. tests/suites/week/life_cycle.sh
 . tests/suites/week/ports.sh
 . tests/suites/week/teams.sh
 . tests/suites/week/archive.sh
@@ -49,9 +50,10 @@ stop_all() {
 # written PAGE START: prints the first line of a guide that starts with this text.
 written() { awk -v start="$2" 'index($0, start) == 1 { print; exit }' "$source/docs/guides/$1.md" | grep .; }
 guide() { local line; line=$(written "$1" "$2") && eval "$line ${*:3}"; } # guide PAGE START [OPTION...]
-# example PAGE TEXT: prints the block of TOML or YAML in a guide that contains this text.
+# example PAGE TEXT [LANGUAGE]: prints the block of TOML, YAML or this language in a guide that contains this text.
 example() {
-    awk -v text="$2" '/^```/ { if (on && index(block, text)) printf "%s", block; on = /toml|yaml/; block = ""; next }
+    awk -v text="$2" -v language="${3:-toml|yaml}" '
+        /^```/ { if (on && index(block, text)) printf "%s", block; on = $0 ~ language; block = ""; next }
         { block = block $0 "\n" }' "$source/docs/guides/$1.md" | grep ''
 }
 define() { on "$1" "cat >/etc/palyra/capabilities.d/$2.toml; palyra-agent reload >/dev/null"; } # define MACHINE FILE
