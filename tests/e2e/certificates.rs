@@ -105,13 +105,13 @@ async fn short_lived_certificates_renew_rotate_and_recover() {
     let arguments = ["device", "clear-clone", &id, "--reason", "the copy is gone"];
     let warns = || {
         cluster
-            .palyra(&["cluster", "status"])
+            .palyra(&["cluster", "status", "-o", "json"])
             .out
             .contains("E3302: 1 node is suspected")
     };
-    assert!(warns());
+    eventually("the warning", async || warns().then_some(())).await;
     let _ = cluster.palyra(&arguments).ok();
-    assert!(!warns());
+    eventually("its end", async || (!warns()).then_some(())).await;
     assert!(first.identity().unwrap().id.id() == id);
     restart(cluster, false);
 }

@@ -65,7 +65,7 @@ fn enrol(lab: &mut Lab, word: &str) {
     let own = |line: &str| format!("--context {word} {}", line.replace("WORD", word));
     lab.ok(own("pairing key create WORD --uses 9 --file WORD.key"));
     for node in ["WORD-1", "WORD-2", "WORD-3"] {
-        let trust = "--trusted-keys keys.toml --allow-writable-keys";
+        let trust = "--trusted-keys WORD-keys.toml --allow-writable-keys";
         let run = format!("node run --capabilities WORD.toml {trust} --transport grpc -l WORD-agent=WORD");
         let line = format!("palyra {run} --name {node} --data-dir {node} --ticket-file WORD.key");
         lab.spawn(&node.replace("WORD", word), line.replace("WORD", word));
@@ -385,7 +385,11 @@ fn other_paths(caller: &Caller<'_>, own: &Objects, theirs: &Objects) -> Vec<Stri
 #[test]
 fn team_neither_sees_nor_changes_anything_of_another() {
     let (mut lab, author, calls) = (cluster(), Author::new(), calls());
-    std::fs::write(lab.path().join("keys.toml"), author.trust(&["aster", MARKER])).unwrap();
+    // A machine reports its list of trusted keys, so each team's machines have their own.
+    for word in ["aster", MARKER] {
+        let list = lab.path().join(format!("{word}-keys.toml"));
+        std::fs::write(list, author.trust(&[word])).unwrap();
+    }
     lab.ok(format!("pairing ticket --name {MARKER} --file ticket"));
     lab.ok("approval policy set --connections guarded");
     let (own, _shell) = populate(&mut lab, &author, "aster");

@@ -264,9 +264,7 @@ async fn streams_are_limited_per_run_and_per_principal_and_never_evict_the_sessi
         for _ in 0..STREAMS_PER_TARGET {
             open.push(stage.open_at(control, admin, run).await);
             // On a busy machine, opening them all takes longer than the session's timeout.
-            let device_id = stage.hand.id().to_string();
-            let beat = control.heartbeat(stage.hand.machine.peer(), &device_id, open.len() as u64);
-            beat.unwrap();
+            stage.hand.beat(open.len() as u64).await;
         }
         assert_eq!(stage.refusal(admin, run).await.code, "E1095");
     }
