@@ -159,11 +159,23 @@ unit_logs() {
     echo "two machines' logs were merged and followed, past a dead replica and reboots, until the owner refused"
 }
 
+# A log that needs a person's consent does not come with a failure.
+failure_without_consent() {
+    local file=/etc/palyra/capabilities.d/standard.toml
+    on audit-1 "sed -i '/^builtin = .logs.read/a local_mediation = true' $file; palyra-agent reload >/dev/null
+        systemctl kill --signal USR1 till"
+    await 120 "the unit's failure" says 'units  *check  *critical .*till' palyra node health audit-1 --history
+    lacks 'Main process exited' palyra node health audit-1 --history
+    on audit-1 "sed -i /^local_mediation/d $file; palyra-agent reload >/dev/null; systemctl restart till"
+    await 120 "its recovery" says 'units  *ok' palyra node health audit-1 --all
+}
+
 last_night() {
     local viewer
     enrol_audited audit-1
     on audit-1 'sed -i "/^builtin = .units/ { n; s/.*/every = \"5s\"/ }" /etc/palyra/capabilities.d/checks.toml
         palyra-agent reload >/dev/null'
+    failure_without_consent
     push_service acme-night 1 'until [ -e broken ]; do sleep 0.2; done
         echo "the database is malformed; password $(cat "$CREDENTIALS_DIRECTORY/password")"; exit 3' \
         $'share_logs = true\nsecrets = ["password"]'
@@ -175,7 +187,7 @@ last_night() {
     says 'malformed; password \[secret\]' palyra logs acme-night.d --node audit-1
     lacks malformed palyra logs acme-night.d --node audit-1 --grep sesame
     on audit-1 'systemctl kill --signal KILL till'
-    await 120 "the unit's failure" says 'units  *check  *critical .*till' palyra node health audit-1 --history
+    await 120 "the unit's second failure" says 'units  *critical .*till' palyra node health audit-1
     switch_off audit-1
 
     says 'the database is malformed; password \[secret\]' palyra node health audit-1 --history
