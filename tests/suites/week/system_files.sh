@@ -32,7 +32,8 @@ system_files() {
     cp plain-key base-key
     for name in till-{1,2,3,4}; do
         grant "$name" plain-key base 'root = true' "paths = [$paths, \"/etc/NetworkManager\"]"
-        on "$name" 'systemctl start nftables'
+        # A stopped unit is not reloaded, and till-4 is about to boot again.
+        on "$name" 'systemctl enable --now nftables'
     done
     for start in 'cp -r' "ssh-keygen -q -t ed25519 -N '' -f staff" 'cp staff' 'palyra bundle '{pack,push}; do
         says '' guide system-files "$start"
@@ -92,7 +93,8 @@ END
     says '4 of 4 succeeded' guide system-files 'palyra bundle uninstall'
     for name in till-{1,2,3,4}; do
         on "$name" '[ ! -e /root/.ssh/authorized_keys2 ] && [ ! -e /etc/chrony/conf.d/site.conf ]
-            [ -z "$(ls /var/lib/palyra-runner/.files)" ] && dpkg --verify nftables | (! grep /etc); systemctl stop nftables'
+            [ -z "$(ls /var/lib/palyra-runner/.files)" ] && dpkg --verify nftables | (! grep /etc)
+            systemctl disable --now nftables'
         ungrant "$name"
     done
     echo "all machines got a time server and a key; a firewall, sshd and a stopped agent each undid their change"
