@@ -13,6 +13,7 @@ pub mod image;
 pub mod life;
 pub mod output;
 pub mod pieces;
+pub mod saved;
 pub mod store;
 pub mod system_file;
 

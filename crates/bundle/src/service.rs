@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::names::is_word;
+use crate::saved::Save;
 use crate::{Archive, Config, Manifest, Mode, Template, Variable, template};
 
 /// The most services in one bundle.
@@ -56,6 +57,9 @@ pub struct Service {
     /// Whether the service's output may leave the machine, with a failure and through `logs.read`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub share_logs: bool,
+    /// The data that a deployment may save, and how to get a consistent copy of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub save: Option<Save>,
     /// The limit on memory, such as `256M`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<serde_json::Value>,
@@ -131,7 +135,8 @@ impl Service {
     pub(crate) fn needs_format_3(&self) -> bool {
         let is_ordered = !self.after.is_empty() || self.ready_port.is_some();
         let is_limited = self.memory.is_some() || self.cpus.is_some();
-        is_ordered || is_limited || self.is_container() || !self.templates.is_empty() || self.share_logs
+        let shares = self.share_logs || self.save.is_some();
+        is_ordered || is_limited || shares || self.is_container() || !self.templates.is_empty()
     }
 
     /// Fills a template with the defaults of the settings, and a word for every other value, to find its mistakes.
@@ -161,7 +166,12 @@ impl Service {
             .chain(&self.after)
             .chain(self.entrypoint.iter().flatten())
             .chain(&self.user)
-            .chain(&self.devices);
+            .chain(&self.devices)
+            .chain(
+                self.save
+                    .iter()
+                    .flat_map(|save| save.paths.iter().chain(&save.command)),
+            );
         lists
             .chain(self.env.keys())
             .chain(self.env.values())
@@ -201,6 +211,7 @@ impl Service {
                 self.validate_program(&manifest.archives)?;
             }
             self.validate_limits()?;
+            self.validate_save(&manifest.archives)?;
             self.validate_templates(&manifest.archives)
         }
     }
@@ -220,6 +231,16 @@ impl Service {
         } else {
             self.refuse_container_keys()
         }
+    }
+
+    fn validate_save(&self, archives: &[Archive]) -> Result<(), String> {
+        if let Some(save) = &self.save {
+            save.validate(self.is_container())?;
+        }
+        let checked = self
+            .as_save_command()
+            .map_or(Ok(()), |command| command.validate_program(archives));
+        checked.map_err(|why| format!("`save.command`: {why}"))
     }
 
     fn validate_templates(&self, archives: &[Archive]) -> Result<(), String> {

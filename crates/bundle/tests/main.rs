@@ -13,6 +13,7 @@ mod programs;
 mod reach;
 mod refusals;
 mod root;
+mod saved;
 mod settings;
 mod system_files;
 mod templates;

@@ -394,7 +394,6 @@ fn check_timeout(text: Option<&str>, default: Duration) -> std::result::Result<D
 
 /// Refuses keys that cannot take effect together.
 fn check_combination(entry: &Entry) -> Result<(), String> {
-    let has_files = !entry.input_files.is_empty() || !entry.output_files.is_empty();
     let rules = [
         (
             entry.reboots && entry.effect != Some(Effect::Once),
@@ -405,8 +404,8 @@ fn check_combination(entry: &Entry) -> Result<(), String> {
             "`params` yield the schema: remove `input_schema`",
         ),
         (
-            entry.user.is_some() && has_files,
-            "a capability with `user` cannot have `input_files` or `output_files`",
+            entry.user.is_some() && !entry.output_files.is_empty(),
+            "a capability with `user` cannot have `output_files`",
         ),
         (
             entry.interruptible == Some(false) && entry.user.is_none(),

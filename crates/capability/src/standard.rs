@@ -1,21 +1,22 @@
-//! The standard capabilities: services, logs, packages and reboots. `standard.toml` defines them as ordinary entries,
-//! and the script in `standard/` calls the system's own programs. Both are part of the agent, so an upgrade updates
-//! them.
+//! The standard capabilities: services, logs, packages, reboots and the operating system. `standard.toml` defines them
+//! as ordinary entries, and the script in `standard/` calls the system's own programs. Both are part of the agent, so
+//! an upgrade updates them.
 
 use toml::{Table, Value};
 
 use super::{Action, Capability, Entry, MAX_CAPABILITIES, Program};
 
-pub use palyra_types::names::{LOGS_READ, RESTRICTED_LOG};
+pub use palyra_types::names::{LOGS_READ, OS_UPGRADE, RESTRICTED_LOG};
 
 /// The script is one argument of `sh`, which Linux limits to 128 KiB.
-const SCRIPT: &str = concat!(
+pub const SCRIPT: &str = concat!(
     include_str!("standard/common.sh"),
     include_str!("standard/services.sh"),
     include_str!("standard/packages.sh"),
     include_str!("standard/apt.sh"),
     include_str!("standard/dnf.sh"),
     include_str!("standard/reboot.sh"),
+    include_str!("standard/os.sh"),
     include_str!("standard/checks.sh"),
     include_str!("standard/disk.sh"),
     "\"$@\"\n",
@@ -31,6 +32,26 @@ fn definitions() -> Table {
 #[must_use]
 pub fn names() -> Vec<String> {
     definitions().keys().cloned().collect()
+}
+
+/// Whether this machine is set up for RAUC. Blocks.
+#[must_use]
+pub fn has_rauc() -> bool {
+    let places = ["/etc/rauc", "/run/rauc", "/usr/lib/rauc"].map(std::path::Path::new);
+    places.iter().any(|place| place.join("system.conf").exists())
+}
+
+/// Whether the standard capability of this name is of use on this machine.
+#[must_use]
+pub fn suits_machine(name: &str) -> bool {
+    name != OS_UPGRADE || has_rauc()
+}
+
+/// Whether this is the standard [`OS_UPGRADE`].
+#[must_use]
+pub fn upgrades_os(capability: &Capability) -> bool {
+    capability.name == OS_UPGRADE
+        && matches!(&capability.action, Action::Program(program) if standard_call(&program.args).is_some())
 }
 
 /// Whether the standard capability of this name needs a list of units.
@@ -188,11 +209,12 @@ pub(super) fn expand(mut given: Entry, name: &str) -> Result<Entry, String> {
     Ok(entry)
 }
 
-/// The text of a capability file that enables each standard capability whose name is not `taken`.
+/// The text of a capability file that enables each standard capability that suits the machine, and is not `taken`.
 pub fn file(units: &[String], taken: &[String]) -> Result<String, String> {
     spellings("", units)?;
     let mut text = "# `palyra-agent manage --units` replaces this file.\n".to_owned();
-    for name in definitions().keys().filter(|name| !taken.contains(name)) {
+    let is_wanted = |name: &&String| !taken.contains(name) && suits_machine(name);
+    for name in definitions().keys().filter(is_wanted) {
         let units = Vec::from_iter(units.iter().filter(|unit| !stops_agent(name, unit)));
         if !takes_unit(name) {
             text += &format!("\n[[capability]]\nbuiltin = {name:?}\n");

@@ -13,6 +13,7 @@ pub(crate) mod can_i;
 pub(crate) mod cluster;
 pub(crate) mod connection;
 pub(crate) mod console;
+pub(crate) mod data;
 pub(crate) mod debug;
 pub(crate) mod deployment;
 pub(crate) mod device;
@@ -84,6 +85,9 @@ crate::shared::registry::commands! {
         /// Keep machines at one version of a bundle, with their settings and secrets
         #[command(subcommand, aliases = ["deployments", "deploy"])]
         Deployment(deployment::Verb) => deployment::run,
+        /// Save the data of deployed services, so that a replacement machine gets them
+        #[command(subcommand)]
+        Data(data::Verb) => data::run,
         /// Run tools in a sandbox on workers, with input and output files
         #[command(subcommand, alias = "runs")]
         Run(run::Verb) => run::run,

@@ -158,6 +158,20 @@ impl Connection {
         }
     }
 
+    /// Asks when to save a bundle's data, and which copy to restore.
+    ///
+    /// # Errors
+    /// Fails if the replica rejects the request or the connection breaks.
+    pub async fn get_save_order(
+        &self,
+        request: wire::GetSaveOrderRequest,
+    ) -> Answer<wire::GetSaveOrderResponse> {
+        match self {
+            Connection::Grpc(channel) => answer(grpc(channel).get_save_order(request).await),
+            Connection::Quic(quic) => quic.unary(method::GET_SAVE_ORDER, &request).await,
+        }
+    }
+
     /// Replaces the input schemas of the node's capabilities.
     ///
     /// # Errors

@@ -87,6 +87,7 @@ pub(crate) mod work {
     pub(crate) mod policy;
     pub(crate) mod report;
     pub(crate) mod rollouts;
+    pub(crate) mod saved_data;
     pub(crate) mod shares;
     pub(crate) mod workers;
 }

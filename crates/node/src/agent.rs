@@ -313,6 +313,8 @@ impl Agent {
             .start(connection, &self.device_id, facts, self.registrar.servers());
         self.registrar
             .start(connection, &self.registration, schemas, &self.status);
+        let session = (connection.clone(), self.device_id.clone());
+        self.jobs.executor.machine.saver.set_session(Some(session));
     }
 
     /// Records that a session has started.
@@ -367,6 +369,7 @@ impl Agent {
     fn disconnected(&mut self, replica: &KnownReplica, end: &End) {
         let address = &replica.node_addr;
         self.facts.stop();
+        self.jobs.executor.machine.saver.set_session(None);
         self.registrar.stop();
         let words = match end {
             End::Stopped | End::Again => String::new(),

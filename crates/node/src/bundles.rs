@@ -1,7 +1,7 @@
 //! The bundles on this machine: docs/reference/bundles.md. [`palyra_bundle::life`] decides what happens to each, and
 //! `driver` performs that with `stage`, `observe`, `drift` and `reports`. `jobs` brings the cluster's orders, and
 //! `fetch` downloads a version, or its `changes`. [`Keys`] is the owner's list of trusted keys, and `offer` decides
-//! which capabilities the installed versions add.
+//! which capabilities the installed versions add. `saved` saves and restores the data of their services.
 //!
 //! Invariants: nothing is unpacked or offered unless the owner's list, as it is at that moment, accepts its signatures;
 //! a problem with a bundle never fails a start or a reload; the files of a running job are not deleted.
@@ -15,6 +15,7 @@ mod keys;
 mod observe;
 pub(crate) mod offer;
 mod reports;
+pub(crate) mod saved;
 pub(crate) mod services;
 mod stage;
 pub(crate) mod stand_in;
@@ -58,6 +59,7 @@ pub(crate) struct Context {
     pub(crate) checks: Arc<Checks>,
     pub(crate) facts: Arc<Extra>,
     pub(crate) reloads: ReloadHandle,
+    pub(crate) saver: saved::Saver,
 }
 
 impl Context {
@@ -72,6 +74,7 @@ impl Context {
             checks,
             facts,
             reloads: ReloadHandle::default(),
+            saver: saved::Saver::default(),
         })
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use palyra_bundle::life::{CheckEnd, CheckResult};
 use palyra_capability::text::{plain, without_colours};
 use palyra_capability::{Action, Capability, Outcome, exec, health, standard_call};
-use palyra_types::facts::{CAUSE, CHECK};
+use palyra_types::facts::{CAUSE, CHECK, SAVED_DATA_CHECK};
 use palyra_types::limits::CHECK_CAUSE;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -39,6 +39,8 @@ pub(crate) struct Checks {
     running: Mutex<BTreeMap<String, Running>>,
     /// `None` until the stored states have been read.
     states: Mutex<Option<BTreeMap<String, Reading>>>,
+    /// Why data could not be saved or restored; empty if nothing has failed.
+    saving_failure: Mutex<String>,
 }
 
 struct Running {
@@ -93,6 +95,7 @@ impl Checks {
             pins,
             running: Mutex::default(),
             states: Mutex::default(),
+            saving_failure: Mutex::default(),
         })
     }
 
@@ -136,6 +139,27 @@ impl Checks {
                 };
             }
         });
+    }
+
+    /// Reports the check [`SAVED_DATA_CHECK`] as critical with this cause, or removes it if the cause is empty.
+    pub(crate) fn set_saving_failure(&self, cause: &str) {
+        let cause = plain(cause, CHECK_CAUSE);
+        let mut stored = self.saving_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_news = std::mem::replace(&mut *stored, cause) != *stored;
+        drop(stored);
+        if is_news {
+            change(self, |_| ());
+        }
+    }
+
+    /// The names of the checks whose reported state is `ok` or `warning`.
+    pub(crate) fn passing(&self) -> Vec<String> {
+        let states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
+        let passing = states
+            .iter()
+            .flatten()
+            .filter(|(_, reading)| matches!(reading.code, 0 | 1));
+        passing.map(|(name, _)| name.clone()).collect()
     }
 
     /// The last result of a bundle's check, or a new one if `reruns`.
@@ -185,7 +209,18 @@ fn change<T>(checks: &Checks, edit: impl FnOnce(&mut BTreeMap<String, Reading>) 
     let states = states.get_or_insert_with(stored);
     let before = states.clone();
     let edited = edit(states);
-    let facts = states.iter().flat_map(|(name, it)| {
+    let mut reported = states.clone();
+    let cause = checks
+        .saving_failure
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .clone();
+    if !cause.is_empty() {
+        reported
+            .entry(SAVED_DATA_CHECK.to_owned())
+            .or_insert(Reading { code: 2, cause });
+    }
+    let facts = reported.iter().flat_map(|(name, it)| {
         [
             (format!("{CHECK}{name}"), it.state().as_str().to_owned()),
             (format!("{CAUSE}{name}"), it.cause.clone()),

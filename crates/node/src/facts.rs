@@ -22,7 +22,8 @@ use std::time::Duration;
 use palyra_client::{Connection, link};
 use palyra_proto::node::v1::{ReportFactsRequest, ReportInventoryRequest};
 use palyra_types::facts::{
-    ADDED_NAMES, BUNDLE, INVENTORY, MCP_FAILING, STATE, UNAVAILABLE, check_of, digest, is_optional,
+    ADDED_NAMES, BUNDLE, INVENTORY, MCP_FAILING, OS_IMAGE, OS_SLOT, STATE, UNAVAILABLE, check_of, digest,
+    is_optional,
 };
 use tokio::sync::{OnceCell, watch};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -86,6 +87,8 @@ pub(crate) struct Extra {
     excerpts: excerpts::Excerpts,
     /// The serial number, once the root runner has answered.
     serial: OnceCell<Option<String>>,
+    /// The booted slot and the version of its image, once the root runner has answered.
+    slot: OnceCell<Facts>,
 }
 
 /// The part of the agent that sets a fact.
@@ -144,10 +147,15 @@ impl Extra {
         self.facts.send_modify(|_| {});
     }
 
-    /// Adds the inventory, and a serial number that only root can read, to the machine's facts.
+    /// Adds the inventory, and the values that only root can read, to the machine's facts.
     async fn complete(&self, facts: &mut Facts) {
         if let Some(reading) = self.packages.current(facts).await {
             facts.insert(INVENTORY.to_owned(), reading.fact.clone());
+        }
+        if palyra_capability::standard::has_rauc()
+            && let Ok(slot) = self.slot.get_or_try_init(read_slot).await
+        {
+            facts.extend(slot.clone());
         }
         if facts.contains_key("serial") || !Path::new(palyra_runner::SERIAL_FILE).exists() {
             return;
@@ -175,6 +183,15 @@ impl Extra {
         let mut is_pending = self.is_pending.subscribe();
         let _ = timeout(EXTRA_WAIT, async { drop(is_pending.wait_for(|it| !it).await) }).await;
     }
+}
+
+async fn read_slot() -> Result<Facts, String> {
+    let status = runner_client::os_status().await?;
+    let found = [(OS_SLOT, status.slot), (OS_IMAGE, status.version)];
+    let known = found.into_iter().filter(|(_, value)| !value.is_empty());
+    Ok(known
+        .map(|(name, value)| (name.to_owned(), machine::clean(&value)))
+        .collect())
 }
 
 impl Reporter {

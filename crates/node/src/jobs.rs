@@ -12,6 +12,7 @@ pub(crate) mod files;
 pub(crate) mod ledger;
 pub(crate) mod mediation;
 pub(crate) mod open_url;
+mod os_upgrade;
 pub(crate) mod reboot;
 pub(crate) mod review;
 pub(crate) mod slots;

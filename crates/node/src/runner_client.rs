@@ -10,8 +10,11 @@ use std::time::Duration;
 use palyra_bundle::{Delivery, Installed, code, platform};
 use palyra_capability::{Capability, MAX_GRACE, Outcome, Stop, StoredResult, reboot, stopped};
 use palyra_host::unit_log;
+use palyra_runner::os;
 use palyra_runner::services::Properties;
-use palyra_runner::{Activate, Activity, Request, Run, SOCKET, Settings, copies, has_units, job_file};
+use palyra_runner::{
+    Activate, Activity, Request, RestoreData, Run, SOCKET, SaveData, Settings, copies, has_units, job_file,
+};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -29,6 +32,8 @@ type Stream = tokio::net::TcpStream;
 const POLL: Duration = Duration::from_millis(200);
 /// How long the agent waits for a service's state or output.
 const READ_WAIT: Duration = Duration::from_secs(10);
+/// How long the agent waits for RAUC, whose service may have to start first.
+const RAUC_WAIT: Duration = Duration::from_secs(30);
 pub(crate) const NO_ANSWER: &str =
     "the root runner did not respond; on the machine, see: journalctl -u 'palyra-runner*'";
 
@@ -86,26 +91,35 @@ pub(crate) async fn check(check: &Capability) -> Outcome {
     }
 }
 
-/// Runs a job.
+/// Runs a job. Its input files are in the directory `inputs`, and are deleted there once the runner has them.
 pub(crate) async fn run(
     events: &mpsc::UnboundedSender<Event>,
     device_id: String,
     task: &Task,
     capability: &Capability,
+    inputs: Option<&Path>,
     stop: &mut watch::Receiver<Option<Stop>>,
 ) -> Outcome {
+    let downloaded = task.files.as_ref().map_or(&[][..], |files| &files.inputs);
+    let files = Vec::from_iter(downloaded.iter().map(|file| (file.name.clone(), file.size)));
     let request = Request::Run(Run {
         input: String::from_utf8_lossy(&task.payload).into_owned(),
         job: task.id.clone(),
         device: device_id,
         remaining_ms: u32::try_from((task.deadline - Instant::now()).as_millis()).ok(),
         takes_service_output: task.takes_service_output,
+        files: files.clone(),
         ..run_of(capability)
     });
-    let stream = match send(&request).await {
+    let mut stream = match send(&request).await {
         Ok(stream) => stream,
         Err(why) => return Outcome::rejected("runner_unavailable", why),
     };
+    for (name, _) in files {
+        let path = inputs.unwrap_or(Path::new("")).join(name);
+        send_file(&path, &mut stream).await;
+        let _ = tokio::fs::remove_file(&path).await;
+    }
     let result = async {
         match receive(stream, |piece| task.output.write(piece)).await {
             None if !palyra_runner::has_job(&task.id) => {
@@ -116,6 +130,14 @@ pub(crate) async fn run(
         }
     };
     follow(events, task, capability.reboots, result, stop).await
+}
+
+/// Sends a file after a request. The runner stops reading if it refuses the request, and notices missing bytes.
+async fn send_file(path: &Path, stream: &mut Stream) {
+    let sent = async { tokio::io::copy(&mut tokio::fs::File::open(path).await?, stream).await };
+    if sent.await.is_err() {
+        let _ = stream.shutdown().await;
+    }
 }
 
 /// Continues a job that an earlier agent started.
@@ -320,6 +342,42 @@ pub(crate) async fn excerpt(check: &str) -> Result<String, String> {
 /// The machine's serial number, as its firmware has it.
 pub(crate) async fn serial() -> Result<String, String> {
     read(&Request::Serial).await
+}
+
+/// Has the runner write an encrypted copy of a bundle's data to [`palyra_runner::saved_file`].
+pub(crate) async fn save_data(request: SaveData) -> Result<(), String> {
+    let done = ask(&Request::Save(request)).await;
+    done.map(drop).map_err(|error| error.message)
+}
+
+/// Has the runner delete that file. If it does not, the next copy replaces it.
+pub(crate) async fn discard_saved(bundle: &str) {
+    drop(ask(&Request::Discard(bundle.to_owned())).await);
+}
+
+/// Has the runner replace a bundle's data with the encrypted copy in `file`.
+pub(crate) async fn restore_data(request: RestoreData, file: &Path) -> Result<(), String> {
+    let mut stream = send(&Request::Restore(request)).await?;
+    send_file(file, &mut stream).await;
+    response(stream).await.map(drop).map_err(|error| error.message)
+}
+
+/// Whether the runner has done the restore with this id.
+pub(crate) async fn has_restored(bundle: &str, id: &str) -> Result<bool, String> {
+    read(&Request::Restored(bundle.to_owned(), id.to_owned())).await
+}
+
+/// The booted slot, and the state of the last upgrade of the operating system.
+pub(crate) async fn os_status() -> Result<os::Status, String> {
+    let asked = timeout(RAUC_WAIT, ask(&Request::Os(os::Step::Status))).await;
+    let payload = asked.map_err(|_| NO_ANSWER.to_owned())?;
+    serde_json::from_str(&payload.map_err(|error| error.message)?).map_err(|error| error.to_string())
+}
+
+/// Has the runner perform a step of an upgrade of the operating system.
+pub(crate) async fn os_step(step: os::Step) -> Result<(), String> {
+    let done = ask(&Request::Os(step)).await;
+    done.map(drop).map_err(|error| error.message)
 }
 
 /// Sends a request that changes nothing, and returns the value in the response.

@@ -48,6 +48,8 @@ pub mod method {
     pub const REPORT_SCHEMAS: &str = "node.report_schemas";
     /// Uploads the node's list of packages.
     pub const REPORT_INVENTORY: &str = "node.report_inventory";
+    /// Asks what to save or restore.
+    pub const GET_SAVE_ORDER: &str = "node.get_save_order";
     /// Streams the journal events that concern the node.
     pub const STREAM_EVENTS: &str = "node.stream_events";
 }

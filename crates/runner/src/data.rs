@@ -34,8 +34,13 @@ const BALLAST_BYTES: u64 = 16 * MIB;
 const MARGIN: u64 = 16 * MIB;
 const MIB: u64 = 1 << 20;
 
-fn root() -> PathBuf {
+pub(super) fn root() -> PathBuf {
     Path::new(PRIVATE).join(DIRECTORY)
+}
+
+pub(super) fn make_root() -> io::Result<()> {
+    files::make_dir(Path::new(PRIVATE), 0o700, Folder::Any)?;
+    files::make_dir(&root(), 0o755, Folder::Any)
 }
 
 fn partial(bundle: &str) -> PathBuf {
@@ -115,7 +120,7 @@ pub(super) fn require_room(bundle: &str, dir: &Path, bytes: u64) -> io::Result<(
     check_free(dir, bytes)
 }
 
-fn check_free(dir: &Path, bytes: u64) -> io::Result<()> {
+pub(super) fn check_free(dir: &Path, bytes: u64) -> io::Result<()> {
     let free = free_bytes(dir)?;
     if free >= bytes {
         return Ok(());
@@ -136,8 +141,7 @@ struct Usage {
 
 /// Prepares the directory for a copy of the data, and returns the space that the copy needs.
 fn needs(bundle: &str) -> io::Result<Usage> {
-    files::make_dir(Path::new(PRIVATE), 0o700, Folder::Any)?;
-    files::make_dir(&root(), 0o755, Folder::Any)?;
+    make_root()?;
     remove(&partial(bundle))?;
     check_renamable(bundle)?;
     let mut needed = usage(bundle, "")?;
@@ -191,7 +195,7 @@ fn check_fits(&Usage { bytes, inodes }: &Usage) -> io::Result<()> {
 }
 
 /// Refuses data that the owner has moved elsewhere, or that have a file system mounted in them.
-fn check_renamable(bundle: &str) -> io::Result<()> {
+pub(super) fn check_renamable(bundle: &str) -> io::Result<()> {
     let public = Path::new("/var/lib").join(DIRECTORY);
     let mut moved: Vec<PathBuf> = entries(&public, bundle, "")?
         .iter()
@@ -294,13 +298,13 @@ pub(super) fn delete_failed(bundle: &str) -> Result<(), String> {
     deleted.map_err(|error| format!("the data of a failed version of {bundle} could not be deleted: {error}"))
 }
 
-fn rename(from: &Path, to: &Path) -> io::Result<()> {
+pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     files::sync_parent(from)?;
     files::sync_parent(to)
 }
 
-fn remove(dir: &Path) -> io::Result<()> {
+pub(super) fn remove(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| files::sync_parent(dir)),

@@ -26,6 +26,14 @@ pub(super) fn verify(settings: &Settings, head: palyra_bundle::Result<Head>) -> 
     with_list(settings, |trust| trust.verify_for_root(&head?))
 }
 
+/// Checks that the owner's list, as it is now, lets the bundle's signers have its services and system files.
+pub(super) fn verify_services(
+    settings: &Settings,
+    head: palyra_bundle::Result<Head>,
+) -> Result<Verified, String> {
+    with_list(settings, |trust| trust.verify(&head?))
+}
+
 fn with_list(
     settings: &Settings,
     verify: impl FnOnce(Trust) -> palyra_bundle::Result<Verified>,
@@ -53,7 +61,7 @@ pub(super) fn install(
         // Services and system files have their own grants.
         let has_units = !head.manifest().services.is_empty() || !head.manifest().system_files.is_empty();
         let new = if has_units {
-            with_list(settings, |trust| trust.verify(&head))?
+            verify_services(settings, Ok(head))?
         } else {
             verify(settings, Ok(head))?
         };
@@ -116,6 +124,10 @@ fn unusable(message: String) -> Error {
 fn check_definitions(settings: &Settings, new: &Verified, staged: &Installed) -> Result<(), String> {
     for service in &new.services {
         system::check(staged, new, service).map_err(|why| format!("the service {}: {why}", service.name))?;
+        if let Some(command) = service.as_save_command() {
+            let found = system::program(&command, &staged.dir);
+            found.map_err(|why| format!("`save.command` of the service {}: {why}", service.name))?;
+        }
     }
     let has_root = verify(settings, Ok(new.head().clone())).is_ok();
     system_files::check(settings, staged, new, has_root)?;

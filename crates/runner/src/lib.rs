@@ -20,6 +20,8 @@ mod guard;
 #[cfg(target_os = "linux")]
 mod import;
 #[cfg(target_os = "linux")]
+mod inputs;
+#[cfg(target_os = "linux")]
 mod keys;
 #[cfg(target_os = "linux")]
 pub mod ledger;
@@ -27,6 +29,9 @@ pub mod ledger;
 mod log_stream;
 #[cfg(target_os = "linux")]
 mod logs;
+pub mod os;
+#[cfg(target_os = "linux")]
+mod saved;
 #[cfg(target_os = "linux")]
 mod secrets;
 #[cfg(target_os = "linux")]
@@ -44,6 +49,7 @@ mod units;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use palyra_bundle::saved::cipher::Key;
 use palyra_bundle::{Choices, Delivery, Installed, Manifest, Store, Trust};
 pub use palyra_capability::DEFINITIONS;
 use palyra_capability::sys::protected::{check_not_owned_by, check_owner};
@@ -229,6 +235,45 @@ pub enum Request {
     Excerpt(String),
     /// Returns the machine's serial number, which only root can read.
     Serial,
+    /// Performs a step of an upgrade of the operating system.
+    Os(os::Step),
+    /// Writes an encrypted copy of a bundle's data to its [`saved_file`].
+    Save(SaveData),
+    /// Deletes the [`saved_file`] of the bundle with this name.
+    Discard(String),
+    /// The bytes of an encrypted copy follow. They replace a bundle's data.
+    Restore(RestoreData),
+    /// Returns whether the last restore of this bundle had this id.
+    Restored(String, String),
+}
+
+/// Asks for a copy of the data that a bundle's signed manifest names.
+#[derive(Serialize, Deserialize)]
+pub struct SaveData {
+    /// The bundle's name.
+    pub bundle: String,
+    /// The key that encrypts the copy.
+    pub key: Key,
+    /// The size at which the copy fails.
+    pub max_bytes: u64,
+}
+
+/// Asks to replace a bundle's data with a copy.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct RestoreData {
+    /// The bundle's name.
+    pub bundle: String,
+    /// The cluster's name for this restore. A second request with the same id changes nothing.
+    pub id: String,
+    /// The key that encrypts the copy.
+    pub key: Key,
+    /// The size of the copy.
+    pub size: u64,
+}
+
+/// The file in which the runner leaves a copy of a bundle's data for the agent.
+pub fn saved_file(bundle: &str) -> PathBuf {
+    Path::new(STORE).join(".saved").join(bundle)
 }
 
 /// Something on the machine that a reboot or a restart would interrupt.
@@ -294,6 +339,9 @@ pub struct Run {
     /// Whether the cluster hides the output of a bundle's services from viewers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub takes_service_output: bool,
+    /// The name and the size of each input file. Their bytes follow the request.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<(String, u64)>,
 }
 
 /// The file of a job in [`JOBS`]. `None` if the id is not one.
@@ -348,6 +396,14 @@ fn predict(user: &RunAs, program: &Program) -> Result<(), String> {
 
 /// Explains why this capability's `program` cannot be started, or returns `None` if no problem is found.
 pub fn obstacle(capability: &Capability, program: &Program) -> Option<String> {
+    #[cfg(target_os = "linux")]
+    if palyra_capability::standard::upgrades_os(capability)
+        && let Some(loss) = Settings::read()
+            .ok()
+            .and_then(|settings| os::obstacle(&settings.data_dir))
+    {
+        return Some(loss);
+    }
     capability
         .user
         .as_ref()

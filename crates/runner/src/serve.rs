@@ -25,11 +25,12 @@ use palyra_host::error::{Error, Result};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::inputs::Inputs;
 use super::logs::{self, LogRead};
 use super::steps::{self, Refusal};
 use super::{
     DEFINITIONS, JOBS, Request, Run, SERIAL_FILE, SOCKET, Settings, activity, copies, copy_of, guard, import,
-    job_file, log_stream, secrets, services, system_files, units_with_shared_logs,
+    job_file, log_stream, os, saved, secrets, services, system_files, units_with_shared_logs,
 };
 
 /// The version of the runner. It is set for jobs, and for an upgraded runner, which must not choose a version again.
@@ -112,7 +113,7 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, Refusal> {
                 .map(|path| claim(&path))
                 .transpose()
                 .map_err(unwritable)?;
-            let outcome = execute(&settings, &request, stream).await;
+            let outcome = execute(&settings, &request, stream, &mut from).await;
             let outcome = outcome.unwrap_or_else(|why| Outcome::rejected("runner_refused", why));
             if let Some((mut file, result)) = file.zip(outcome.clone().into_result(&request.job)) {
                 let (name, job) = (request.capability.escape_debug(), &request.job);
@@ -141,6 +142,11 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, Refusal> {
         Request::Show(label) => return Ok(reply(&services::Properties::of(&services::unit(&label))?)),
         Request::Activity => return Ok(reply(&activity::find())),
         Request::Serial => return Ok(reply(&fs::read_to_string(SERIAL_FILE).unwrap_or_default())),
+        Request::Os(step) => return Ok(Outcome::Succeeded(os::perform(&step)?)),
+        Request::Save(request) => saved::save(&settings, &request)?,
+        Request::Discard(name) => saved::discard(&name)?,
+        Request::Restore(request) => saved::restore::restore(&settings, &request, &mut from)?,
+        Request::Restored(name, id) => return Ok(reply(&saved::restore::is_done(&name, &id)?)),
         Request::Rehearse(name, sources) => steps::rehearse(&name, sources.as_ref())?,
         Request::Confirm(name) => steps::confirm(&name)?,
         Request::Compare(name, digest) => {
@@ -232,6 +238,7 @@ async fn execute(
     settings: &Settings,
     request: &Run,
     stream: &UnixStream,
+    files: &mut (dyn Read + Send),
 ) -> std::result::Result<Outcome, String> {
     let definition = find(settings, request)?;
     let capability = &definition.capability;
@@ -244,23 +251,18 @@ async fn execute(
     let (program, input) = capability.bind(program, request.input.as_bytes())?;
     settings.check_program(&program, &user.name)?;
     let account = account(&user.name)?;
-    let switch = format!(
-        "setpriv --reuid={} --regid={} --init-groups --",
-        account.uid, account.gid
-    );
-    let switch = Vec::from_iter(switch.split(' ').filter(|_| !account.uid.is_root()));
-    if !switch.is_empty() && !PATH.split(':').any(|dir| Path::new(dir).join("setpriv").exists()) {
-        return Err(format!(
-            "a job as {} needs setpriv of util-linux, which is missing",
-            user.name
-        ));
+    let switch = switch_to(&account)?;
+    let switch = Vec::from_iter(switch.iter().map(String::as_str));
+    let inputs = Inputs::receive(request, &capability.files.inputs, &account, files)?;
+    if standard::upgrades_os(capability) {
+        os::prepare()?;
     }
     let version = std::env::var(VERSION).unwrap_or(env!("CARGO_PKG_VERSION").to_owned());
     let log_read = standard::log_unit(&program).and_then(|unit| LogRead::of(unit, &definition.listed_units));
     if let Some(read) = &log_read {
         read.admit(request.takes_service_output)?;
     }
-    let environment = [
+    let mut environment = vec![
         ("PATH", PATH),
         ("HOME", account.dir.to_str().unwrap_or("/")),
         ("USER", &account.name),
@@ -280,6 +282,7 @@ async fn execute(
             log_read.as_ref().map_or("", |read| &read.since),
         ),
     ];
+    environment.extend(inputs.as_ref().map(|inputs| ("PALYRA_INPUT_DIR", inputs.path())));
     let run = exec::Run {
         prefix: &switch,
         input: &input,
@@ -302,6 +305,23 @@ async fn execute(
         logs::mask_check(&mask?, &mut result);
     }
     Ok(Outcome::Stored(Box::new(result)))
+}
+
+/// The words that start a program as this user.
+fn switch_to(user: &nix::unistd::User) -> std::result::Result<Vec<String>, String> {
+    if user.uid.is_root() {
+        return Ok(Vec::new());
+    } else if !PATH.split(':').any(|dir| Path::new(dir).join("setpriv").exists()) {
+        return Err(format!(
+            "a job as {} needs setpriv of util-linux, which is missing",
+            user.name
+        ));
+    }
+    let words = format!(
+        "setpriv --reuid={} --regid={} --init-groups --",
+        user.uid, user.gid
+    );
+    Ok(words.split(' ').map(str::to_owned).collect())
 }
 
 /// Runs a program, and passes its log on to the agent. Returns `None` if the job goes on as a reboot.

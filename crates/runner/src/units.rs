@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use palyra_bundle::life::{Exit, ServiceState};
-use palyra_bundle::{Installed, Manifest, explain};
+use palyra_bundle::{Installed, Manifest, Service, explain};
 use palyra_host::files::{self, Folder};
 use palyra_host::reserve::Reserve;
 use palyra_host::systemd::call;
@@ -22,6 +22,8 @@ use crate::services::{self, Postponement, bundle_of, label, unit};
 
 /// The directory, in [`UNITS`], with a link for each unit that starts at boot.
 const ENABLED: &str = "multi-user.target.wants";
+/// The directory of units that last until the next boot.
+const RUNTIME_UNITS: &str = "/run/systemd/system";
 /// How long systemd may take to send its signals.
 const SIGNAL_WAIT: Duration = Duration::from_secs(5);
 /// How long eight services may take to stop, one after the other.
@@ -193,6 +195,37 @@ pub(super) fn restart(bundle: &str) -> Result<(), String> {
     }
 }
 
+/// Runs a service's `save.command` to its end, as that service's user.
+pub(super) fn run_save_command(
+    settings: &Settings,
+    copy: &Installed,
+    manifest: &Manifest,
+    service: &Service,
+) -> Result<(), String> {
+    let Some(command) = service.as_save_command() else {
+        return Ok(());
+    };
+    system::label_for_selinux(copy, &command)?;
+    // With any other user, systemd would give the state directory to that one while the service runs.
+    let user = systemctl("show --value -p User", &[&name_of(copy, &service.name)])?;
+    if user.is_empty() {
+        return Err(format!("the service {} has no unit", service.name));
+    }
+    let name = format!("palyra-save-{}.service", label(&copy.name, &service.name));
+    let file = Path::new(RUNTIME_UNITS).join(&name);
+    let text = text::of_save_command(settings, copy, manifest, &command, &user)?;
+    fs::write(&file, text).map_err(|error| format!("{name}: {error}"))?;
+    let ran = reload().and_then(|()| systemctl("start", &[&name]));
+    drop(systemctl("reset-failed", &[&name]));
+    let _ = fs::remove_file(&file);
+    ran.map(drop).map_err(|_| {
+        format!(
+            "`save.command` of the service {} has failed; see: journalctl -u {name}",
+            service.name
+        )
+    })
+}
+
 fn write(name: &str, text: &str) -> Result<(), String> {
     let written = reserve().replace(&path(name), text.as_bytes(), 0o644, Folder::Any);
     written.map_err(|error| format!("{name}: {error}"))
@@ -214,7 +247,7 @@ fn reload() -> Result<(), String> {
         .map_err(|error| error.message)
 }
 
-fn systemctl(verb: &str, units: &[&str]) -> Result<String, String> {
+pub(super) fn systemctl(verb: &str, units: &[&str]) -> Result<String, String> {
     if units.is_empty() {
         return Ok(String::new());
     }

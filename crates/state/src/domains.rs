@@ -25,6 +25,7 @@ pub mod ports;
 pub mod rights;
 pub mod rollouts;
 pub mod runs;
+pub mod saved_data;
 pub mod schemas;
 pub mod shares;
 pub mod teams;

@@ -38,6 +38,7 @@ pub(crate) const EXTRAS: &[Extra] = &[
     crate::ports::EXTRA,
     crate::bundles::hooks::EXTRA,
     crate::deployments::hooks::EXTRA,
+    crate::saved_data::hooks::EXTRA,
     crate::blobs::hooks::EXTRA,
     crate::teams::hooks::EXTRA,
     crate::rights::hooks::EXTRA,

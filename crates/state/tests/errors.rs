@@ -42,7 +42,7 @@ const SECTIONS: &[(&str, &str)] = &[
     ("E24", "Downloads of the agent"),
     ("E23", "Memory, routines and the history of budgets"),
     ("E22", "Byte streams, required isolation and browser sessions"),
-    ("E33", "Replaced and cloned machines"),
+    ("E330", "Replaced and cloned machines"),
     ("E90", "`palyra` and other clients"),
     ("E91", "The `palyrad` process"),
     ("N", "The agent of a node or worker"),

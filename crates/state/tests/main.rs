@@ -50,6 +50,7 @@ mod rollouts;
 mod routines;
 mod run_blobs;
 mod runs;
+mod saved_data;
 mod schedules;
 mod schemas;
 mod scripts;

@@ -35,6 +35,9 @@ pub const CHECK: &str = "check.";
 /// The start of the name of a fact that says why a check is not `ok`: `cause.NAME`. Selectors cannot use it.
 pub const CAUSE: &str = "cause.";
 
+/// The check that an agent adds while it fails to save or restore the data of a bundle.
+pub const SAVED_DATA_CHECK: &str = "saved-data";
+
 /// How many excerpts of logs a node may send in a row, for checks and bundles that have begun to fail.
 pub const EXCERPTS_OF_NODE: usize = 8;
 /// How many of those are reserved for bundles, so that a flapping check cannot take the log from a dying application.
@@ -60,6 +63,11 @@ pub const INVENTORY: &str = "inventory";
 /// The fact that lists the machine's MAC addresses, separated by spaces.
 pub const MAC: &str = "mac";
 
+/// The fact with the booted slot of a machine that has RAUC.
+pub const OS_SLOT: &str = "os_slot";
+/// The fact with the version of the image in that slot.
+pub const OS_IMAGE: &str = "os_image";
+
 /// The fact with the audience in the owner's list of trusted keys.
 pub const AUDIENCE: &str = "audience";
 /// The fact that lists the units which the owner has opened to a standard capability.
@@ -75,12 +83,14 @@ pub const CHOICE_MAX: usize = 1024;
 
 /// The facts that only clusters from feature level 7 store. Earlier releases took `fact.NAME` with these names for a
 /// label, so on a node with such a label, a selector still means the label.
-pub const ADDED_NAMES: [&str; 8] = [
+pub const ADDED_NAMES: [&str; 10] = [
     AUDIENCE,
     DIRECTORIES,
     "disk_size",
     INVENTORY,
     MAC,
+    OS_IMAGE,
+    OS_SLOT,
     "serial",
     SIGNERS,
     UNITS,

@@ -158,6 +158,8 @@ features! {
     OwnerChoices = 7,
     /// The devices that are suspected of being cloned are indexed.
     SuspectedClones = 7,
+    /// Machines upload copies of the data of their bundles, and their replacements restore them.
+    SavedData = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

@@ -5,6 +5,7 @@
 
 pub mod deployments;
 pub mod rollouts;
+pub mod saved_data;
 
 /// One second in milliseconds.
 pub const SECOND: u64 = 1_000;

@@ -26,6 +26,8 @@ pub const SERVICE_CHANGES: [&str; 3] = ["service.start", "service.restart", SERV
 pub const PACKAGES_UPGRADE: &str = "packages.upgrade";
 /// The standard capability that reboots the machine.
 pub const MACHINE_REBOOT: &str = "machine.reboot";
+/// The standard capability that installs an image of the operating system.
+pub const OS_UPGRADE: &str = "os.upgrade";
 /// The standard capability that reads the log of a systemd unit.
 pub const LOGS_READ: &str = "logs.read";
 /// The standard capability that lists the installed packages. A machine that offers it reports its inventory.

@@ -78,6 +78,10 @@ machine_reboot() { # machine_reboot always|required
     fi
     # The agent has waited for package managers, but one may have started since.
     if dpkg_is_at_work; then fail "the machine was not rebooted, because dpkg has just started"; fi
+    reboot_now
+}
+
+reboot_now() {
     # The agent has waited for the inhibitors. From systemd 257, logind lets root override one only if polkit allows
     # that, so the second command starts the target that logind would start.
     systemctl reboot --ignore-inhibitors || systemctl start --no-block --job-mode=replace-irreversibly reboot.target

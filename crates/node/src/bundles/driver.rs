@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use super::drift::Inspector;
 use super::fetch::{DOWNLOADED, Fetched};
 use super::observe::Observer;
+use super::saved::Download;
 use super::{Context, Job, names, services, stage};
 use crate::{runner_client, survey};
 
@@ -34,6 +35,8 @@ pub(super) struct Waiter {
     pub(super) job: Job,
     pub(super) fetched: Option<Fetched>,
     pub(super) delivery: Option<Delivery>,
+    /// The saved data that must be in place before the first start.
+    pub(super) saved: Option<Download>,
     pub(super) reply: oneshot::Sender<Reply>,
 }
 
@@ -150,10 +153,16 @@ impl Driver {
         match effect {
             Effect::Run(action) => return Some(Event::Done(self.act(action).await)),
             Effect::Observe(look) => {
+                let observed = async {
+                    let _gate = self.context.saver.gate(&self.name).lock_owned().await;
+                    self.observer
+                        .observe(&self.context.checks, &self.name, look)
+                        .await
+                };
                 return tokio::select! {
                     biased;
                     message = self.mailbox.recv() => self.open(message),
-                    seen = self.observer.observe(&self.context.checks, &self.name, look) => Some(Event::Observed(seen)),
+                    seen = observed => Some(Event::Observed(seen)),
                 };
             }
             Effect::SleepUntil(time) => {
@@ -164,7 +173,10 @@ impl Driver {
                 };
             }
             Effect::Fetch(job) => self.reply(&job, Reply::Fetch),
-            Effect::Finish(job, conclusion) => self.reply(&job, Reply::Finished(conclusion)),
+            Effect::Finish(job, conclusion) => {
+                self.context.saver.wake();
+                self.reply(&job, Reply::Finished(conclusion));
+            }
             Effect::Progress(job, message) => {
                 tracing::info!("the bundle {}: {message}", self.name);
                 if let Some(waiter) = self.waiters.get(&job) {
@@ -216,17 +228,7 @@ impl Driver {
                 let config = waiter.delivery.as_ref().map(|delivery| delivery.config.clone());
                 return blocking(move || stage::fetched(&context.bundles, &fetched, config)).await;
             }
-            Action::Import { job, copy } => {
-                let delivery = self
-                    .waiters
-                    .get_mut(&job)
-                    .and_then(|waiter| waiter.delivery.take());
-                let values = delivery.map_or(BTreeMap::new(), |delivery| delivery.values);
-                blocking(move || {
-                    runner_client::install(&context.bundles.store.installed(&name, &copy), values)
-                })
-                .await?;
-            }
+            Action::Import { job, copy } => self.import(&job, copy).await?,
             Action::Activate(activation) => {
                 self.observer = Observer::default();
                 let request = services::request(&context.bundles.store, &name, &activation);
@@ -257,6 +259,21 @@ impl Driver {
             Action::Inspect(copy) => return self.inspect(copy).await,
         }
         Ok(Answer::Done)
+    }
+
+    /// Gives the runner a version with the secrets and the saved data that the job has brought.
+    async fn import(&mut self, job: &str, copy: Unpacked) -> Result<()> {
+        let (delivery, saved) = match self.waiters.get_mut(job) {
+            Some(waiter) => (waiter.delivery.take(), waiter.saved.take()),
+            None => (None, None),
+        };
+        let values = delivery.map_or(BTreeMap::new(), |delivery| delivery.values);
+        let copy = self.context.bundles.store.installed(&self.name, &copy);
+        blocking(move || runner_client::install(&copy, values)).await?;
+        match saved {
+            Some(saved) => saved.restore().await,
+            None => Ok(()),
+        }
     }
 
     async fn inspect(&mut self, copy: Unpacked) -> Result<Answer> {

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::driver::{self, Reply, Waiter, millis};
 use super::fetch::{self, DOWNLOADED, Fetched, Request, fetch, outcome};
-use super::{Job, Keys, refusal, services};
+use super::{Job, Keys, refusal, saved, services};
 
 const NAME_INPUT: &str = concat!(
     r#"{"type":"object","properties":{"name":{"type":"string","description":"The bundle's name"}},"#,
@@ -43,6 +43,7 @@ struct Change {
     postpone_limit: Duration,
     fetched: Option<Fetched>,
     delivery: Option<Delivery>,
+    saved: Option<saved::Download>,
 }
 
 /// The capabilities of a node with this list of trusted keys.
@@ -137,6 +138,7 @@ async fn install(job: &Job) -> Result<Value, Outcome> {
         },
     );
     if !is_current {
+        change.saved = Box::pin(saved::before_first_start(job, &fetched.verified)).await?;
         change.await_idle(job).await;
         check_time(job, &fetched.verified)?;
     }
@@ -182,6 +184,7 @@ impl Change {
             postponement,
             fetched: None,
             delivery: None,
+            saved: None,
         }
     }
 
@@ -205,6 +208,7 @@ impl Change {
             job: job.clone(),
             fetched: self.fetched,
             delivery: self.delivery,
+            saved: self.saved,
             reply,
         };
         driver::send(&job.context, name, event, Some(Box::new(waiter)));

@@ -85,6 +85,23 @@ impl Reports {
         self.publish(&known);
     }
 
+    /// The names of the bundles that work.
+    pub(crate) fn working(&self) -> Vec<String> {
+        let mut names = Vec::from_iter(self.known().statuses.keys().cloned());
+        names.retain(|name| self.why_not_working(name).is_none());
+        names
+    }
+
+    /// Returns `None` if the bundle is offered, and works.
+    pub(crate) fn why_not_working(&self, name: &str) -> Option<String> {
+        let known = self.known();
+        match known.statuses.get(name).filter(|_| known.offered.contains(name)) {
+            Some(status) if status.report.condition == Some(Condition::Working) => None,
+            Some(status) => Some(status.report.cause.clone()),
+            None => Some("the agent does not offer it".to_owned()),
+        }
+    }
+
     /// Describes each step that keeps failing.
     pub(crate) fn pending(&self) -> Vec<String> {
         let known = self.known();

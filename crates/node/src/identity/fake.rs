@@ -370,6 +370,13 @@ impl NodeService for Fake {
         Err(Status::unimplemented("not here"))
     }
 
+    async fn get_save_order(
+        &self,
+        _: Request<wire::GetSaveOrderRequest>,
+    ) -> std::result::Result<Response<wire::GetSaveOrderResponse>, Status> {
+        Err(Status::unimplemented("not here"))
+    }
+
     async fn report_schemas(
         &self,
         _: Request<wire::ReportSchemasRequest>,

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
+use palyra_capability::standard::upgrades_os;
 use palyra_capability::{Action, Capability, MAX_TIMEOUT, Outcome, standard_call};
 use palyra_runner::services::{Postponement, bundle_of};
 use palyra_runner::{Activity, Settings};
@@ -53,14 +54,11 @@ pub(super) struct Disruption {
 impl Disruption {
     /// Returns `None` for a job that waits for nothing. `data` is the agent's data directory.
     pub(super) fn of(data: &Path, capability: &Capability, input: &[u8]) -> Option<Disruption> {
-        let has_runner = || Settings::of(data).is_some();
-        if capability.reboots {
-            return Some(Disruption {
-                postponement: postponement(data, None),
-                stops_applications: true,
-                asks_runner: has_runner(),
-                is_reboot: true,
-            });
+        if upgrades_os(capability) {
+            // Its installation disturbs nothing, and it waits after that.
+            return None;
+        } else if capability.reboots {
+            return Some(Disruption::of_reboot(data));
         }
         let Action::Program(program) = &capability.action else {
             return None;
@@ -75,9 +73,18 @@ impl Disruption {
         Some(Disruption {
             postponement: postponement(data, bundle_of(unit)),
             stops_applications: bundle_of(unit).is_some(),
-            asks_runner: is_restart && has_runner(),
+            asks_runner: is_restart && Settings::of(data).is_some(),
             is_reboot: false,
         })
+    }
+
+    pub(super) fn of_reboot(data: &Path) -> Disruption {
+        Disruption {
+            postponement: postponement(data, None),
+            stops_applications: true,
+            asks_runner: Settings::of(data).is_some(),
+            is_reboot: true,
+        }
     }
 
     /// Waits until nothing is in the way or the owner's limit has passed, and tells `report` what it waits for. The

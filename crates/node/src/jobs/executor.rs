@@ -5,9 +5,10 @@
 //! reported; the deadline also covers the waits for a slot and for the user; a job starts with the definition that is
 //! current after those waits, and keeps it through a reload.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use palyra_capability::standard::upgrades_os;
 use palyra_capability::{
     Action, Builtin, Capability, Effect, MAX_GRACE, Outcome, Program, Stop, StoredResult, exec, stopped,
 };
@@ -18,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use super::disruption::Disruption;
+use super::os_upgrade;
 
 use crate::base::status::AgentStatus;
 use crate::base::task::{Event, Task, not_begun};
@@ -128,9 +130,28 @@ impl Executor {
         let _permit = self
             .slot(&task.capability)
             .map(|it| it.permits.try_acquire_owned());
-        let outcome = runner_client::resume(&self.events, &task, reboots, &mut stop).await;
-        self.machine.checks.refresh(&outcome).await;
+        let outcome = if palyra_runner::has_job(&task.id) {
+            let outcome = runner_client::resume(&self.events, &task, reboots, &mut stop).await;
+            self.machine.checks.refresh(&outcome).await;
+            self.after_program(&task, outcome, &mut stop).await
+        } else {
+            // Only an upgrade of the operating system outlasts a reboot.
+            Box::pin(os_upgrade::finish(&self, &task, None, &mut stop)).await
+        };
         self.conclude(&task, outcome).await;
+    }
+
+    /// Continues a job of the root runner whose program has begun an upgrade of the operating system.
+    async fn after_program(
+        &self,
+        task: &Task,
+        outcome: Outcome,
+        stop: &mut watch::Receiver<Option<Stop>>,
+    ) -> Outcome {
+        if outcome == Outcome::Detached || !palyra_runner::os::is_of_job(&task.id) {
+            return outcome;
+        }
+        Box::pin(os_upgrade::finish(self, task, Some(outcome), stop)).await
     }
 
     async fn conclude(self: &Arc<Self>, task: &Task, outcome: Outcome) {
@@ -380,7 +401,9 @@ impl Executor {
                 builtin::run(*builtin, &task.payload, &self.data, &status)
             }
             Action::Program(_) if capability.user.is_some() => {
-                self.run_in_runner(task, capability, stop).await
+                let inputs = workspace.map(|workspace| workspace.inputs());
+                self.run_in_runner(task, capability, inputs.as_deref(), stop)
+                    .await
             }
             Action::Program(program) => {
                 let directories = workspace.map(|it| it.environment());
@@ -421,21 +444,30 @@ impl Executor {
         &self,
         task: &Task,
         capability: &Capability,
+        inputs: Option<&Path>,
         stop: &mut watch::Receiver<Option<Stop>>,
     ) -> Outcome {
+        if upgrades_os(capability) {
+            // The agent of either slot must be able to start with the present files.
+            let checked = self.machine.reloads.check_next_start().await;
+            if let Err(outcome) = checked.and_then(|()| os_upgrade::record_baseline(&self.machine)) {
+                return outcome;
+            }
+        }
         let device_id = self.status.borrow().device_id.clone();
         let outcome = Box::pin(runner_client::run(
             &self.events,
             device_id,
             task,
             capability,
+            inputs,
             stop,
         ))
         .await;
         if !capability.interruptible {
             self.machine.checks.refresh(&outcome).await;
         }
-        outcome
+        self.after_program(task, outcome, stop).await
     }
 
     async fn run_program(

@@ -169,7 +169,7 @@ impl Workspace {
         Ok(Workspace { root, opened: None })
     }
 
-    fn inputs(&self) -> PathBuf {
+    pub(super) fn inputs(&self) -> PathBuf {
         self.root.join("in")
     }
 

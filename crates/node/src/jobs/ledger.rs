@@ -147,7 +147,7 @@ impl Ledger {
             .collect();
         held.retain(|id, one| one.once || one.result.is_some() || palyra_runner::has_job(id));
         for (id, one) in &mut held {
-            if one.result.is_none() && !palyra_runner::has_job(id) {
+            if one.result.is_none() && !palyra_runner::has_job(id) && !palyra_runner::os::is_of_job(id) {
                 let of_reboot = |boot: &String| reboot::outcome(boot, &boot_id_file).into_result(id);
                 let result = one.boot.as_ref().and_then(of_reboot);
                 one.result = Some(Arc::new(result.unwrap_or_else(|| interrupted(id))));

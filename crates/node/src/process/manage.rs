@@ -138,6 +138,14 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     prepare_user(user, &config, &settings, offered.files.as_deref())?;
     let owner = fs::metadata(data.dir()).map_err(|error| Error::io("read", data.dir(), &error))?;
     let is_converted = account(user).is_ok_and(|it| it.uid.as_raw() != owner.uid());
+    if is_converted && palyra_runner::os::is_open() {
+        // The agent of the other slot could no longer read its identity.
+        let why = format!("the user {user} has another id than in the slot that this machine may go back to");
+        return Err(refusal(
+            why,
+            format!("give {user} the id {} in the image", owner.uid()),
+        ));
+    }
     let switch = async |files: &[Change], owner: &str, enables_socket: bool| {
         files
             .iter()
@@ -273,19 +281,7 @@ fn present_entries(data: &DataDir, settings: &Settings) -> Result<Vec<Capability
 fn prepare_user(user: &str, config: &StartConfig, settings: &Settings, shared: Option<&Path>) -> Result<()> {
     let data = &settings.data_dir;
     if account(user).is_err() {
-        let home = data.to_string_lossy();
-        call(
-            "useradd",
-            &[
-                "--system",
-                "--user-group",
-                "--shell",
-                "/usr/sbin/nologin",
-                "--home-dir",
-                &home,
-                user,
-            ],
-        )?;
+        add_user(user, data)?;
     }
     let agent = account(user).map_err(|why| refusal(why, "create the user with useradd"))?;
     if let Some(dir) = shared.filter(|it| !it.exists()) {
@@ -308,6 +304,26 @@ fn prepare_user(user: &str, config: &StartConfig, settings: &Settings, shared: O
         }
     }
     Ok(())
+}
+
+/// In a new slot of an A/B system, the user gets the id that owns its `home`, if that is free.
+fn add_user(user: &str, home: &Path) -> Result<()> {
+    let owner = fs::metadata(home).map_or(0, |found| found.uid());
+    let id = owner.to_string();
+    let home = home.to_string_lossy();
+    let mut arguments = vec![
+        "--system",
+        "--user-group",
+        "--shell",
+        "/usr/sbin/nologin",
+        "--home-dir",
+        &home,
+    ];
+    if matches!(User::from_uid(owner.into()), Ok(None)) {
+        arguments.extend(["--uid", &id]);
+    }
+    arguments.push(user);
+    call("useradd", &arguments).map(drop)
 }
 
 /// Runs `test OPTION PATH` as this user.

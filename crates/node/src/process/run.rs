@@ -105,6 +105,7 @@ async fn serve(
     let prompts = Arc::new(Prompts::default());
     let (mut agent, reloader) = assemble(&data, &config, Arc::clone(&prompts), stop)?;
     crate::bundles::driver::start(&reloader.executor.machine);
+    tokio::spawn(crate::bundles::saved::run(Arc::clone(&reloader.executor.machine)));
     agent.jobs.resume();
     resume_upgrade(&data, &config, &mut agent.jobs);
     let status = agent.status.subscribe();

@@ -18,6 +18,8 @@ use crate::{Settings, secrets, system};
 const START_TIMEOUT: u64 = 90;
 /// The limit for the start of a container, in seconds. It may have to unpack its image again.
 const CONTAINER_START_TIMEOUT: u64 = 30 * 60;
+/// The limit for a `save.command`, in seconds. Changes of its bundle wait meanwhile.
+const SAVE_TIMEOUT: u64 = 10 * 60;
 /// The start of the line that sets `HOME`. A service's own `env` follows it, and so takes precedence.
 const HOME: &str = "Environment=HOME=";
 
@@ -34,6 +36,26 @@ pub(super) fn of(
         program_lines(settings, copy, manifest, service)?
     };
     Ok(with_common_lines(start, copy, service))
+}
+
+/// The unit that runs `command` once, as `user` and with all that the service of that name has.
+pub(super) fn of_save_command(
+    settings: &Settings,
+    copy: &Installed,
+    manifest: &Manifest,
+    command: &Service,
+    user: &str,
+) -> Result<String, String> {
+    let label = label(&copy.name, &command.name);
+    let mut lines = program_lines(settings, copy, manifest, command)?;
+    // The end of this unit must not delete the service's runtime directory.
+    lines.retain(|line| !line.starts_with("RuntimeDirectory=") && !line.starts_with("Type="));
+    lines.extend([
+        format!("Type=oneshot\nTimeoutStartSec={SAVE_TIMEOUT}s\nUser={user}"),
+        format!("CacheDirectory={DIRECTORY}/{label}\nCacheDirectoryMode=0700"),
+        format!("Environment=PALYRA_SAVE_DIR=/var/cache/{DIRECTORY}/{label}"),
+    ]);
+    Ok(format!("[Service]\n{}\n", lines.join("\n")))
 }
 
 fn with_common_lines(start: Vec<String>, copy: &Installed, service: &Service) -> String {

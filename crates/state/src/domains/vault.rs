@@ -16,6 +16,7 @@ pub use keys::{
     sealed,
 };
 pub(crate) use rules::apply;
+pub(crate) use rules::store_first_seed;
 pub use services::{Recipient, ServiceScope, guarded, has_all, may_hold, secrets_of_bundle};
 pub(crate) use services::{check_labelling, check_renaming, field_level, secrets_lost};
 

@@ -478,4 +478,10 @@ commands! {
         1 Assign(_) "teams.assign" 6 Always, Need::Right(CONFIGURE.on(ACCESS)), NO_ENUMS;
         2 Restrict(_) "teams.restrict" 6 Always, Need::Right(ISSUE), NO_ENUMS;
     }
+    39 SavedData saved_data {
+        1 SetSchedule(_) "data.set_schedule" 7 Always, Need::Right(crate::saved_data::RIGHT), NO_ENUMS;
+        2 RequestRestore(_) "data.request_restore" 7 Always, Need::Right(crate::saved_data::RIGHT), NO_ENUMS;
+        3 ConfirmRestore(command) "data.confirm_restore" 7 Never, Need::Node(command.device_id), NO_ENUMS;
+        4 RemoveCopies(_) "data.remove_copies" 7 Always, Need::Right(crate::saved_data::RIGHT), NO_ENUMS;
+    }
 }

@@ -357,6 +357,10 @@ tables! {
     0xC8 LOCKOUTS "lockouts": access::Lockout;
     /// The number of rows in [`FORGOTTEN`].
     0xC9 FORGOTTEN_TOTAL "forgotten_total": u64;
+    /// The schedules on which deployments save data, by the deployment's name.
+    0xCA SAVE_SCHEDULES "save_schedules": crate::saved_data::Schedule;
+    /// The saved copies of data, by (device id, bundle).
+    0xCB SAVED_DATA "saved_data": crate::saved_data::Saved;
     /// Rollouts by id.
     0xD0 ROLLOUTS "rollouts": crate::rollouts::Rollout;
     /// Counters of rollouts, and the list of open ones.

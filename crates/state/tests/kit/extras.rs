@@ -13,6 +13,7 @@ pub mod notify;
 pub mod ports;
 pub mod rights;
 pub mod rollouts;
+pub mod saved_data;
 pub mod schedules;
 pub mod tasks;
 pub mod teams;
@@ -38,6 +39,7 @@ pub const EXTRAS: &[Extra] = &[
     health::EXTRA,
     ports::EXTRA,
     deployments::EXTRA,
+    saved_data::EXTRA,
     teams::EXTRA,
     rights::EXTRA,
 ];

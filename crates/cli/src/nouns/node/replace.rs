@@ -98,6 +98,7 @@ fn effects(it: &ReplaceDeviceResponse) -> Vec<(&'static str, String)> {
         ("overrides in", it.overrides.join(", ")),
         ("secrets", it.secrets.join(", ")),
         ("schedules", it.schedules.join(", ")),
+        ("saved data", it.saved_data.join(", ")),
         ("rotate secrets", it.secrets_to_rotate.join(", ")),
     ]
 }

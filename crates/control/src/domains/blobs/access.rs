@@ -8,7 +8,7 @@ use palyra_state::blobs::{self, Blob, CommitBlob, Holder, RecordDownload};
 use palyra_state::policy::Principal;
 use palyra_state::rights;
 use palyra_state::rights::permissions::UPLOAD;
-use palyra_state::{Code, Digest, Feature, Read, Reject};
+use palyra_state::{Code, Digest, Feature, Read, Reject, saved_data};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -64,7 +64,7 @@ impl Control {
     }
 
     /// Returns the blob if the caller may download it through the holder's reference. The read is linearizable. An
-    /// operator's download from a job, rollout or run is journaled first.
+    /// operator's download from a job, rollout or run, or of saved data, is journaled first.
     pub async fn may_read(&self, caller: &Caller, holder: &Holder, digest: Digest) -> Result<Blob, Error> {
         let (view, _) = self.read(None).await?;
         let is_readable = match holder {
@@ -76,8 +76,10 @@ impl Control {
         };
         let blob = blobs::blob(&view, digest).filter(|_| is_readable);
         let blob = blob.ok_or_else(|| Reject::new(Code::NoSuchBlob, [&digest]))?;
-        let is_of_work = matches!(holder, Holder::Job(_) | Holder::Rollout(_) | Holder::Run(_));
-        if is_of_work && matches!(caller, Caller::Operator { .. }) && self.replica().has(Feature::TargetRows)
+        let is_of_machine = !matches!(holder, Holder::Bundle(_) | Holder::Upload(_));
+        if is_of_machine
+            && matches!(caller, Caller::Operator { .. })
+            && self.replica().has(Feature::TargetRows)
         {
             let download = RecordDownload {
                 holder: holder.clone(),
@@ -112,6 +114,12 @@ impl Control {
                     .and_then(|it| palyra_state::bundles::owner(view, it.0));
                 is_shown.is_some() && matches!(caller, Caller::Operator { .. } | Caller::Node { .. })
             }
+            Holder::Saved(bundle) => match caller {
+                Caller::Node { device_id, .. } => {
+                    saved_data::saved(view, *device_id, bundle).is_some_and(|own| own.copy(digest).is_some())
+                }
+                _ => view.teams().is_none() && rights::may(view, &caller.actor(), saved_data::RIGHT),
+            },
             // `may_read_files` decides for operators.
             Holder::Job(_) | Holder::Rollout(_) | Holder::Run(_) => executes(view, caller, holder),
         })
@@ -149,7 +157,7 @@ impl Control {
             }
             // `check_upload` has refused: a bundle holds blobs that its publisher uploaded.
             Holder::Bundle(_) => false,
-            Holder::Job(_) | Holder::Rollout(_) | Holder::Run(_) => {
+            Holder::Job(_) | Holder::Rollout(_) | Holder::Run(_) | Holder::Saved(_) => {
                 self.can_read(&view, caller, holder, digest)
             }
         };

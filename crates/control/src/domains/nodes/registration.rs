@@ -216,7 +216,7 @@ impl Control {
 }
 
 /// Returns the device id of a caller that was admitted as a node.
-pub(super) fn node_id(caller: &Caller) -> Result<Id, Error> {
+pub(crate) fn node_id(caller: &Caller) -> Result<Id, Error> {
     match caller {
         Caller::Node { device_id, .. } => Ok(*device_id),
         other => Err(Error::Internal(format!(

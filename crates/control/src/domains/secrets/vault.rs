@@ -55,6 +55,11 @@ impl Control {
         seed(self.keks(), view, lease)
     }
 
+    /// Derives a key like [`Control::lease_seed`]. `context` must be longer than the 16 bytes of a lease's id.
+    pub(crate) fn derive_key(&self, view: &dyn Read, context: &[u8]) -> Result<Zeroizing<[u8; 32]>, Error> {
+        derive(self.keks(), view, context)
+    }
+
     /// Creates a secret or a new version. Fails with [`Error::Invalid`] for a value, host or header that HTTP forbids.
     pub async fn set_secret(
         &self,
@@ -272,8 +277,12 @@ fn open(keks: &HeldKeks, view: &dyn Read, secret: &Secret) -> Result<Opened, Err
 }
 
 fn seed(keks: &HeldKeks, view: &dyn Read, lease: Id) -> Result<Zeroizing<[u8; 32]>, Error> {
+    derive(keks, view, &lease.to_bytes())
+}
+
+fn derive(keks: &HeldKeks, view: &dyn Read, context: &[u8]) -> Result<Zeroizing<[u8; 32]>, Error> {
     let key = keks.open(view, Purpose::LeaseSeed, &[], &vault::keks(view).seed_sealed)?;
-    Ok(Kek::from_bytes(&key)?.derive(&lease.to_bytes()))
+    Ok(Kek::from_bytes(&key)?.derive(context))
 }
 
 fn secret_info(secret: &Secret) -> wire::SecretInfo {

@@ -32,7 +32,7 @@ use crate::control::{Control, Written};
 
 type Change = Result<wire::DeploymentChange, Error>;
 
-fn find(view: &dyn Read, typed: &str) -> Result<Deployment, Error> {
+pub(super) fn find(view: &dyn Read, typed: &str) -> Result<Deployment, Error> {
     let name = name_of(typed);
     let shown = String::from_iter(name.chars().take(limits::SHORT_NAME_MAX));
     deployments::deployment(view, &name)

@@ -191,7 +191,9 @@ fn read_generated(path: &Path, chosen: &mut Choices) -> Result<()> {
     }
     let builtins = Vec::from_iter(entries.iter().filter_map(|entry| text_at(entry, "builtin")));
     if path.ends_with(STANDARD_FILE) {
-        let is_wanted = |name: &String| !standard::takes_unit(name) || !chosen.units.is_empty();
+        let is_wanted = |name: &String| {
+            standard::suits_machine(name) && (!standard::takes_unit(name) || !chosen.units.is_empty())
+        };
         let missing = standard::names()
             .into_iter()
             .filter(|name| is_wanted(name) && !builtins.contains(name));

@@ -68,6 +68,13 @@ impl NodeService for Gateway {
         self.unary(request, NodePlane::report_inventory).await
     }
 
+    async fn get_save_order(
+        &self,
+        request: Request<wire::GetSaveOrderRequest>,
+    ) -> Result<Response<wire::GetSaveOrderResponse>, Status> {
+        self.unary(request, NodePlane::get_save_order).await
+    }
+
     async fn report_schemas(
         &self,
         request: Request<wire::ReportSchemasRequest>,

@@ -37,6 +37,7 @@ const NODES: &[&str] = &[
     "palyra.node.v1.NodeService/ReportFacts",
     "palyra.node.v1.NodeService/ReportSchemas",
     "palyra.node.v1.NodeService/ReportInventory",
+    "palyra.node.v1.NodeService/GetSaveOrder",
     "palyra.node.v1.NodeService/Renew",
     "palyra.node.v1.NodeService/StreamEvents",
 ];

@@ -192,6 +192,16 @@ impl NodePlane {
         Ok(wire::ReportInventoryResponse {})
     }
 
+    /// Handles `GetSaveOrder`: says when to save a bundle's data, and which copy to restore.
+    pub(crate) async fn get_save_order(
+        self,
+        from: Origin,
+        request: wire::GetSaveOrderRequest,
+    ) -> Result<wire::GetSaveOrderResponse, Error> {
+        let caller = self.admit(&from, &request.device_id)?;
+        self.control.get_save_order(&caller, request).await
+    }
+
     /// Handles `ReportSchemas`: stores the node's input schemas if they have changed.
     pub(crate) async fn report_schemas(
         self,

@@ -180,6 +180,7 @@ fn answer<'a>(
         method::REPORT => large(callee, reader, writer, NodePlane::report).boxed(),
         method::REPORT_FACTS => unary(callee, SMALL, reader, writer, NodePlane::report_facts).boxed(),
         method::REPORT_INVENTORY => large(callee, reader, writer, NodePlane::report_inventory).boxed(),
+        method::GET_SAVE_ORDER => unary(callee, SMALL, reader, writer, NodePlane::get_save_order).boxed(),
         method::REPORT_SCHEMAS => large(callee, reader, writer, NodePlane::report_schemas).boxed(),
         method::STREAM_EVENTS => many(callee, reader, writer, NodePlane::stream_events).boxed(),
         method::SESSION => session(callee, reader, writer).boxed(),

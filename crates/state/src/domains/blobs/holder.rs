@@ -29,6 +29,9 @@ pub enum Holder {
     /// A run.
     #[prost(message, tag = "5")]
     Run(Id),
+    /// The saved data of the bundle with this name, from feature level 7.
+    #[prost(string, tag = "6")]
+    Saved(String),
 }
 
 impl Holder {
@@ -43,6 +46,7 @@ impl Holder {
             "job" => Id::parse(id).map(Holder::Job),
             "rollout" => Id::parse(id).map(Holder::Rollout),
             "run" => Id::parse(id).map(Holder::Run),
+            "saved" => name().map(Holder::Saved),
             _ => None,
         }
     }
@@ -56,6 +60,7 @@ impl Holder {
             Holder::Job(_) => "job",
             Holder::Rollout(_) => "rollout",
             Holder::Run(_) => "run",
+            Holder::Saved(_) => "saved",
         }
     }
 
@@ -63,7 +68,7 @@ impl Holder {
     #[must_use]
     pub fn id(&self) -> String {
         match self {
-            Holder::Bundle(name) | Holder::Upload(name) => name.clone(),
+            Holder::Bundle(name) | Holder::Upload(name) | Holder::Saved(name) => name.clone(),
             Holder::Job(id) | Holder::Rollout(id) | Holder::Run(id) => id.to_string(),
         }
     }
@@ -72,7 +77,7 @@ impl Holder {
     #[must_use]
     pub fn describe(&self, r: &dyn Read) -> String {
         let named = match self {
-            Holder::Bundle(_) | Holder::Upload(_) => None,
+            Holder::Bundle(_) | Holder::Upload(_) | Holder::Saved(_) => None,
             Holder::Job(id) => crate::files::of_job(r, *id).map(|it| format!("{self} ({})", it.capability)),
             Holder::Rollout(id) => (rollouts::rollout(r, *id).filter(|it| !it.name.is_empty()))
                 .map(|it| format!("rollout {}", it.name)),
@@ -81,12 +86,12 @@ impl Holder {
         named.unwrap_or_else(|| self.to_string())
     }
 
-    /// The operator who owns the upload, job, rollout or run. `None` for a bundle, and for a record that is gone.
+    /// The operator who owns the upload, job, rollout or run. `None` for any other, and for a record that is gone.
     #[must_use]
     pub fn owner(&self, r: &dyn Read) -> Option<String> {
         let name_in = |actor: String| actor.strip_prefix("operator/").map(str::to_owned);
         match self {
-            Holder::Bundle(_) => None,
+            Holder::Bundle(_) | Holder::Saved(_) => None,
             Holder::Upload(name) => Some(name.clone()),
             Holder::Job(id) => {
                 let Some(job) = dispatch::dispatch(r, *id) else {
@@ -107,7 +112,7 @@ impl Holder {
     #[must_use]
     pub fn maker(&self, r: &dyn Read) -> Option<crate::policy::Principal> {
         match self {
-            Holder::Bundle(_) | Holder::Upload(_) => None,
+            Holder::Bundle(_) | Holder::Upload(_) | Holder::Saved(_) => None,
             Holder::Job(id) => Some(crate::files::of_job(r, *id)?.owner),
             Holder::Rollout(id) => Some(rollouts::rollout(r, *id)?.owner),
             Holder::Run(id) => Some(*runs::run(r, *id)?.principal?),
@@ -118,7 +123,7 @@ impl Holder {
     #[must_use]
     pub fn is_executed_by(&self, r: &dyn Read, node: Id) -> bool {
         match self {
-            Holder::Bundle(_) | Holder::Upload(_) => false,
+            Holder::Bundle(_) | Holder::Upload(_) | Holder::Saved(_) => false,
             Holder::Job(id) => {
                 dispatch::dispatch(r, *id).is_some_and(|it| it.device_id == node && it.state().is_bound())
             }
@@ -129,11 +134,11 @@ impl Holder {
         }
     }
 
-    /// Whether the holder still needs its blobs: it is a bundle, or unfinished work.
+    /// Whether the holder still needs its blobs: it is a bundle, saved data, or unfinished work.
     #[must_use]
     pub fn is_in_use(&self, r: &dyn Read) -> bool {
         match self {
-            Holder::Bundle(_) => true,
+            Holder::Bundle(_) | Holder::Saved(_) => true,
             Holder::Upload(_) => false,
             Holder::Job(id) => dispatch::dispatch(r, *id).is_some_and(|it| !it.state().is_terminal()),
             Holder::Rollout(id) => rollouts::rollout(r, *id).is_some_and(|it| it.state().is_open()),
@@ -159,6 +164,7 @@ impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Holder::Upload(name) => write!(f, "upload by {name}"),
+            Holder::Saved(name) => write!(f, "saved data of {name}"),
             _ => write!(f, "{} {}", self.kind(), self.id()),
         }
     }
@@ -172,6 +178,7 @@ impl Key for &Holder {
             Holder::Job(id) => (3u32, *id).write(out),
             Holder::Rollout(id) => (4u32, *id).write(out),
             Holder::Run(id) => (5u32, *id).write(out),
+            Holder::Saved(name) => (6u32, Text(name)).write(out),
         }
     }
 }
@@ -189,7 +196,7 @@ impl prost::Message for Holder {
         buf: &mut impl Buf,
         ctx: DecodeContext,
     ) -> Result<(), prost::DecodeError> {
-        if !(1..=5).contains(&tag) {
+        if !(1..=6).contains(&tag) {
             return skip_field(wire_type, tag, buf, ctx);
         }
         let mut found = None;

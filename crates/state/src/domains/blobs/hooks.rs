@@ -57,7 +57,7 @@ refusals! {
         "remove uploads with `palyra blob rm DIGEST`, or ask an admin to raise the quota: `palyra blob quota --help`";
     2505 BlobInUse Precondition:
         "blob {0} is in use by the {1}",
-        "remove the bundle with `palyra bundle rm NAME@VERSION`, or wait until the work has finished";
+        "run `palyra bundle rm NAME@VERSION` or `palyra data rm BUNDLE NODE`, or wait until the work has finished";
     2506 NotUploaded Precondition:
         "you have no upload of blob {0}, but it has other holders",
         "it is removed with its last holder; an admin can remove it earlier: `palyra blob rm {0} --force`";

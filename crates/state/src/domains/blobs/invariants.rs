@@ -23,8 +23,8 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
             && (it.expires_at == 0 || BLOBS_DUE.has(r, (it.expires_at, it.digest, &it.holder)));
         findings.expect(INDEXED, is_indexed, shown);
         let has_holder = match &it.holder {
-            // The invariants of bundles check their references.
-            Holder::Bundle(_) => true,
+            // The invariants of bundles and of saved data check their references.
+            Holder::Bundle(_) | Holder::Saved(_) => true,
             Holder::Upload(name) => access::active(r, name).is_ok() && it.expires_at != 0,
             work => work.owner(r).is_some(),
         };

@@ -20,7 +20,7 @@ use crate::shares::Pool;
 use crate::tables::{BLOB_CHARGES, BLOB_REFERENCES, BLOB_TOTALS, BLOBS};
 use crate::teams::{self, Teams};
 use crate::txn::Txn;
-use crate::{check, limits};
+use crate::{check, limits, saved_data};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     let counted = |count: usize| Reply::Counted(Counted { count: count as u32 });
@@ -64,6 +64,10 @@ pub fn check_upload(
 ) -> Result<String, Reject> {
     if size > SIZE_MAX {
         return Err(Reject::new(Code::BlobTooLarge, [&size, &size_text(SIZE_MAX)]));
+    }
+    if let (Actor::Node { device_id, .. }, Holder::Saved(bundle)) = (actor, holder) {
+        saved_data::check_upload(r, *device_id, bundle, (digest, size))?;
+        return Ok(saved_data::OWNER.to_owned());
     }
     let is_allowed = match (actor, holder) {
         (Actor::Operator { name, .. }, Holder::Upload(owner)) => name == owner,
@@ -209,6 +213,9 @@ fn commit(txn: &mut Txn<'_>, command: &CommitBlob) -> Result<Reply, Reject> {
             "the size",
             &"the blob with this digest has another size",
         ));
+    }
+    if let (&Actor::Node { device_id, .. }, Holder::Saved(bundle)) = (txn.actor, holder) {
+        saved_data::add_copy(txn, device_id, bundle, (digest, size))?;
     }
     if matches!(holder, Holder::Upload(_)) {
         let expires_at = txn.now + totals(txn).upload_ttl();

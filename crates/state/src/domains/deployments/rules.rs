@@ -507,6 +507,9 @@ fn remove(txn: &mut Txn<'_>, deployment: &Deployment, reason: &str) {
         txn.delete(&REVISIONS, (Text(&deployment.name), number));
     }
     txn.delete(&DEPLOYMENTS, deployment.name.as_str());
+    if crate::saved_data::schedule(txn, &deployment.name).is_some() {
+        txn.delete(&crate::tables::SAVE_SCHEDULES, deployment.name.as_str());
+    }
     ownership::release(txn, ownership::Kind::Deployment, &deployment.name);
     txn.emit(
         "deployment.removed",

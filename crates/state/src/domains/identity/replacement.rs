@@ -18,7 +18,7 @@ use crate::reply::{Reply, Revoked};
 use crate::tables::{BANS, DEVICES, REPLACEMENTS};
 use crate::txn::Txn;
 use crate::vault::{self, Recipient};
-use crate::{check, deployments, limits, nodes, ownership, policy, runs, teams};
+use crate::{check, deployments, limits, nodes, ownership, policy, runs, saved_data, teams};
 
 pub(crate) const EXTRA: Extra = Extra {
     refusals: REFUSALS,
@@ -41,8 +41,8 @@ refusals! {
         "check the order in `palyra node replace OLD NEW`, or enrol a machine and use that";
 }
 
-/// Revokes a device, and gives its name, operator labels, team, overrides and schedules to another. A removed device
-/// has no labels left. Idempotent. Actor: operator. Reply: `Revoked`, which describes the old device's revocation.
+/// Revokes a device, and gives its name, operator labels, team, overrides, schedules and saved data to another. A
+/// removed device has no labels left. Idempotent. Actor: operator. Reply: `Revoked`, for the old device's revocation.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ReplaceDevice {
     /// The device to replace. It may be revoked or removed.
@@ -128,6 +128,7 @@ pub(super) fn replace(txn: &mut Txn<'_>, command: &ReplaceDevice) -> Result<Repl
     policy::check_rename(txn)?;
     vault::check_labelling(txn, &after.labels, &after.team)?;
     nodes::check_losses(txn, new_id, &after)?;
+    saved_data::check_replacement(txn, old_id, &name)?;
 
     let detail = [
         ("old", old_id.to_string()),
@@ -191,6 +192,7 @@ fn take_over(txn: &mut Txn<'_>, command: &ReplaceDevice, mut new: Device, name: 
     nodes::set_labels(txn, &mut new, after.labels, &command.reason);
     set_name(txn, &mut new, name);
     teams::move_device(txn, new, &after.team, &command.reason);
+    saved_data::hand_over(txn, old_id, new_id);
     extras::on_device_replaced(txn, old_id, new_id);
     // A queued run may require the new labels, or have a permit for the new name.
     runs::fill(txn, new_id);

@@ -75,6 +75,16 @@ fn deployments_lost(r: &dyn Read, device_id: Id, before: &Recipient, after: &Rec
     all
 }
 
+/// Whether the deployment's latest revision selects the machine, which may be revoked.
+#[must_use]
+pub fn is_selected_by(r: &dyn Read, device_id: Id, deployment: &Deployment) -> bool {
+    selects(
+        deployment,
+        &super::selectable(r, device_id),
+        &teams::of_device(r, device_id),
+    )
+}
+
 fn selects(deployment: &Deployment, labels: &BTreeMap<String, String>, team: &str) -> bool {
     let is_in_team = deployment.teams.as_ref().is_none_or(|teams| teams.has(team));
     // Only a valid selector is stored. The empty one does not parse, and means all nodes.

@@ -62,7 +62,7 @@ const RULES: &[(Rule, &[u8])] = &[
         t::QUEUE_LENGTHS.tag, t::SCHEMA_SETS.tag, t::DEVICE_TEAMS.tag, t::BUNDLE_OUTAGES.tag, t::FAILURES.tag,
         t::INVENTORY_HISTORIES.tag, t::SUSPECTED_CLONES.tag,
     ]),
-    (Rule::DeviceFirst, &[t::LOADS.tag]),
+    (Rule::DeviceFirst, &[t::LOADS.tag, t::SAVED_DATA.tag]),
     (Rule::DeviceLast, &[t::DEVICES_BY_NAME.tag, t::NODES_BY_STATUS.tag, t::KEY_DEVICES.tag]),
     (Rule::Job, &[
         t::DISPATCHES.tag, t::PAYLOADS.tag, t::RESULTS.tag, t::LOG_TAILS.tag, t::QUEUES.tag, t::DISPATCHES_OF.tag,
@@ -75,7 +75,7 @@ const RULES: &[(Rule, &[u8])] = &[
     ]),
     (Rule::Approval, &[t::APPROVALS.tag, t::APPROVALS_BY_STATE.tag, t::APPROVALS_STANDING.tag]),
     (Rule::Bundle, &[t::BUNDLES.tag, t::BUNDLE_OWNERS.tag, t::BUNDLE_TEAMS.tag]),
-    (Rule::Deployment, &[t::DEPLOYMENTS.tag, t::REVISIONS.tag]),
+    (Rule::Deployment, &[t::DEPLOYMENTS.tag, t::REVISIONS.tag, t::SAVE_SCHEDULES.tag]),
     (Rule::Team, &[t::TEAMS.tag, t::TEAM_DEVICES.tag]),
     (Rule::Stamped, &[t::SCHEDULES.tag, t::SILENCES.tag]),
     (Rule::Totals, &[t::NODE_TOTALS.tag, t::DISPATCH_TOTALS.tag, t::APPROVAL_TOTALS.tag, t::SCHEDULE_TOTALS.tag]),

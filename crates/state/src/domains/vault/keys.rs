@@ -32,7 +32,8 @@ pub struct Keks {
     /// Id of the KEK that was exported last.
     #[prost(string, tag = "7")]
     pub exported: String,
-    /// The key from which each lease's seed is derived, encrypted with the KEK; empty until the first secret is set.
+    /// The key from which each lease's seed and the keys of saved data are derived, encrypted with the KEK. It is empty
+    /// until a secret is set or data are saved.
     #[prost(bytes = "bytes", tag = "8")]
     pub seed_sealed: Bytes,
 }

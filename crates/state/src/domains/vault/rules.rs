@@ -53,12 +53,17 @@ fn set(txn: &mut Txn<'_>, command: &SetSecret) -> Result<Reply, Reject> {
     let bytes = command.value_sealed.clone();
     txn.put(&SECRET_VALUES, (record.serial, number), &Blob { bytes });
     store(txn, &record)?;
+    store_first_seed(txn, &command.seed_sealed);
+    Ok(Reply::SecretSet(SecretSet { version: number }))
+}
+
+/// Stores the seed from which keys are derived, unless the cluster has one.
+pub(crate) fn store_first_seed(txn: &mut Txn<'_>, sealed: &bytes::Bytes) {
     let mut keys = keks(txn);
     if keys.seed_sealed.is_empty() {
-        keys.seed_sealed = command.seed_sealed.clone();
+        keys.seed_sealed = sealed.clone();
         txn.put(&KEKS, (), &keys);
     }
-    Ok(Reply::SecretSet(SecretSet { version: number }))
 }
 
 /// The secret that the command updates, after checking its version. For a new secret, a record without versions.

@@ -3,7 +3,7 @@
 use palyra_proto::node::v1 as wire;
 use palyra_state::identity::{self, ReplaceDevice};
 use palyra_state::vault::{self, Recipient};
-use palyra_state::{Id, Read, Reply, deployments, nodes};
+use palyra_state::{Id, Read, Reply, deployments, nodes, saved_data};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -31,7 +31,8 @@ impl Control {
         };
         let old_id = command.old_id;
         let inputs = (view.clone(), command.clone());
-        let mut response = palyra_platform::blocking(move || describe(&inputs.0, &inputs.1)).await;
+        let now = self.now_ms(&view);
+        let mut response = palyra_platform::blocking(move || describe(&inputs.0, &inputs.1, now)).await;
         let reply = if request.dry_run {
             self.handle().preview(&view, caller, command.into())?
         } else {
@@ -55,7 +56,7 @@ impl Control {
 }
 
 /// Describes the effect of a replacement. If the view has it already, as for a retry, describes its result.
-fn describe(view: &dyn Read, command: &ReplaceDevice) -> wire::ReplaceDeviceResponse {
+fn describe(view: &dyn Read, command: &ReplaceDevice, now: u64) -> wire::ReplaceDeviceResponse {
     let ReplaceDevice { old_id, new_id, .. } = *command;
     let [old_name, new_name] = [old_id, new_id].map(|id| identity::device_name(view, id).unwrap_or_default());
     let mut response = wire::ReplaceDeviceResponse {
@@ -86,6 +87,12 @@ fn describe(view: &dyn Read, command: &ReplaceDevice) -> wire::ReplaceDeviceResp
         }
         response.schedules.push(name);
     }
+    for record in saved_data::of_device(view, present) {
+        let chosen = record.restore.and_then(|restore| record.copy(restore.digest));
+        let saved_at = chosen.or(record.copies.first()).map_or(now, |copy| copy.saved_at);
+        let age = palyra_state::duration(now.saturating_sub(saved_at) / 1_000 * 1_000);
+        response.saved_data.push(format!("{} ({age} old)", record.bundle));
+    }
     let mut secrets = vault::secrets(view);
     secrets.retain(|secret| secret.service().is_some_and(|scope| scope.reaches(&after)));
     response.secrets = secrets.into_iter().map(|secret| secret.name).collect();
@@ -114,6 +121,23 @@ fn warnings(view: &dyn Read, command: &ReplaceDevice, after: &Recipient) -> Vec<
         all.push(
             "the old machine was removed with its labels; run `palyra node label NODE KEY=VALUE`".to_owned(),
         );
+    }
+    for (_, deployment) in saved_data::schedules(view) {
+        let bundle = &deployment.bundle;
+        if saved_data::saved(view, old_id, bundle).is_none()
+            && nodes::is_selected_by(view, old_id, &deployment)
+        {
+            all.push(format!("the old machine has saved no data of {bundle}"));
+        }
+    }
+    let installed = nodes::reported_facts(view, new_id).values;
+    for record in saved_data::of_device(view, old_id) {
+        let bundle = &record.bundle;
+        if installed.contains_key(&palyra_state::facts::bundle(bundle)) {
+            all.push(format!(
+                "the new machine runs {bundle} already, and will set its own data aside"
+            ));
+        }
     }
     let mut dropped = nodes::operator_labels(view, new_id);
     dropped.retain(|name, _| !after.labels.contains_key(name));

@@ -217,8 +217,16 @@ pub(super) fn info_with(scene: &Scene<'_>, plan: &Plan, nodes: wire::NodeCounts)
             String::new()
         },
         held: Some(!deployment.paused.is_empty()),
-        warnings: Vec::from_iter(plan.latest.wanted.orphan_warning(scene.view)),
+        warnings: warnings(scene, plan),
     }
+}
+
+fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
+    let selected = plan.nodes(scene.view).map(|(id, _)| id);
+    let unsaved =
+        crate::domains::work::saved_data::status::warning(scene.view, &plan.deployment, selected, scene.now);
+    let orphans = plan.latest.wanted.orphan_warning(scene.view);
+    orphans.into_iter().chain(unsaved).collect()
 }
 
 /// Joins the clauses that are not empty.

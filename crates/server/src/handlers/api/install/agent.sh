@@ -82,6 +82,8 @@ choose_directories() {
     named=$(data_option "$@")
     data=${named:-${PALYRA_NODE_DIR:-$data}}
     [ "$data" = "$usual" ] || export PALYRA_NODE_DIR="$data"
+    # A new slot of an A/B system has no unit yet, but shares the directory with the slot in which --manage has run.
+    if [ "$mode" = first-boot ] && [ -e /etc/palyra/runner.toml ]; then return; fi
     # This script made the unit, and --manage has given the directory to the agent's user.
     if [ "$(id -u)" = 0 ] && [ -e /etc/palyra/runner.toml ] &&
         grep -qsF "ExecStart=\"$bin/palyra-agent\"" /etc/systemd/system/palyra-node.service; then return; fi

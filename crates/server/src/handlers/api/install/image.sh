@@ -46,7 +46,7 @@ check_image() {
         [ "$previous" = "$word" ] || previous=''
     done
     # An absolute link in a mounted image leads out of it.
-    for directory in "$bin" /etc/palyra/first-boot /etc/systemd/system/multi-user.target.wants; do
+    for directory in "$bin" /etc/palyra /etc/systemd/system/multi-user.target.wants; do
         existing=$image$directory
         while [ ! -e "$existing" ] && [ ! -L "$existing" ]; do existing=$(dirname -- "$existing"); done
         case $(CDPATH='' cd -- "$existing" 2>/dev/null && pwd -P)/ in "$image"/*) ;; *)
@@ -87,8 +87,38 @@ RestartSec=30
 WantedBy=multi-user.target
 END
     ln -sf "/etc/systemd/system/$first_boot_unit" "$units_directory/multi-user.target.wants/"
+    [ ! -e "$image/usr/bin/rauc" ] || prepare_trial
     sync
     say "The image is prepared, and has no identity. Each copy enrols at its first boot, so do not boot the original."
+}
+
+# A system with RAUC must not mark itself as good during its trial, and must go back if no agent ends that trial.
+prepare_trial() {
+    upgrade=/var/lib/palyra-runner/.os-upgrade
+    mkdir -p "$units_directory/rauc-mark-good.service.d" "$units_directory/sysinit.target.wants"
+    cat >"$units_directory/rauc-mark-good.service.d/palyra.conf" <<END
+[Unit]
+RequiresMountsFor=$upgrade
+ConditionPathExists=!$upgrade/trial
+END
+    cat >"$units_directory/palyra-os-trial.service" <<END
+[Unit]
+Description=Go back to the other slot unless Palyra confirms this one
+DefaultDependencies=no
+RequiresMountsFor=$upgrade
+ConditionPathExists=$upgrade/trial
+Conflicts=shutdown.target
+Before=shutdown.target
+IgnoreOnIsolate=yes
+
+[Service]
+ExecStart=/bin/sh $upgrade/script os_guard
+Restart=on-failure
+
+[Install]
+WantedBy=sysinit.target
+END
+    ln -sf /etc/systemd/system/palyra-os-trial.service "$units_directory/sysinit.target.wants/"
 }
 
 prepare_image() {

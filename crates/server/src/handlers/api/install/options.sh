@@ -152,7 +152,7 @@ check_combination() {
 main() {
     set -euf
     umask 022
-    first_boot=/etc/palyra/first-boot first_boot_unit=palyra-first-boot.service
+    first_boot=/etc/palyra-first-boot first_boot_unit=palyra-first-boot.service
     parse_options "$@"
     eval "set -- $rest"
     if [ "$mode" = first-boot ]; then

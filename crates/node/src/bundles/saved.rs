@@ -1,0 +1,295 @@
+//! Saves the data of bundles on their deployments' schedules, and restores the copies that the cluster has for this
+//! machine. The cluster keeps the times, so the agent only asks what is due. The root runner reads and writes the data.
+//!
+//! Invariants: a first installation starts nothing until the cluster has said whether a copy waits; nothing is saved
+//! while one waits; a failure is reported as the check [`SAVED_DATA_CHECK`](palyra_types::facts::SAVED_DATA_CHECK).
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use palyra_bundle::saved::cipher::Key;
+use palyra_bundle::{Manifest, code};
+use palyra_capability::Outcome;
+use palyra_client::blob::{OnProgress, Progress, QUIET, Transfers};
+use palyra_client::error::Failure;
+use palyra_client::{Class, Connection, link};
+use palyra_proto::blob::v1::Holder;
+use palyra_proto::node::v1::{GetSaveOrderRequest, GetSaveOrderResponse, PendingRestore};
+use palyra_runner::{RestoreData, SaveData};
+use palyra_types::limits::saved_data::ASK_EVERY;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::fetch::DOWNLOADED;
+use super::{Context, Job, names, services};
+use crate::base::CALL;
+use crate::runner_client;
+
+/// The directory for downloaded copies, in the data directory.
+const DOWNLOADS: &str = "restore";
+/// The first pause between two questions to the cluster. It doubles up to [`ASK_EVERY`].
+const FIRST_PAUSE: Duration = Duration::from_secs(2);
+/// The longest pause on a metered link.
+const METERED_PAUSE: Duration = Duration::from_secs(3_600);
+
+/// What the task that saves shares with the rest of the agent.
+#[derive(Default)]
+pub(crate) struct Saver {
+    /// The present session's connection, and the node's id.
+    session: watch::Sender<Option<(Connection, String)>>,
+    woken: Notify,
+    /// By bundle; see [`Saver::gate`].
+    gates: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+}
+
+/// A downloaded copy. Dropping it deletes the file.
+pub(super) struct Download {
+    request: RestoreData,
+    path: PathBuf,
+}
+
+impl Drop for Download {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+/// What the task remembers of one bundle.
+#[derive(Default)]
+struct Attempts {
+    /// The cause of the last failure, and the time before which it is not tried again.
+    failure: Option<(String, Instant)>,
+}
+
+impl Saver {
+    pub(crate) fn set_session(&self, session: Option<(Connection, String)>) {
+        if session.is_some() {
+            self.wake();
+        }
+        self.session.send_replace(session);
+    }
+
+    /// Has the task ask the cluster soon, as after an installation.
+    pub(super) fn wake(&self) {
+        self.woken.notify_one();
+    }
+
+    /// A lock that is held while the runner may have stopped the bundle's services, so that nobody observes that.
+    pub(super) fn gate(&self, bundle: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut gates = self.gates.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(gates.entry(bundle.to_owned()).or_default())
+    }
+
+    /// Asks the cluster until it responds. `restored` is the id of a restore that is done, or empty.
+    async fn ask(&self, bundle: &str, restored: &str) -> GetSaveOrderResponse {
+        let mut sessions = self.session.subscribe();
+        let mut pause = FIRST_PAUSE;
+        loop {
+            let session = sessions.borrow_and_update().clone();
+            if let Some((connection, device_id)) = session {
+                let request = GetSaveOrderRequest {
+                    device_id,
+                    bundle: bundle.to_owned(),
+                    restored: restored.to_owned(),
+                };
+                match timeout(link::stretch(CALL), connection.get_save_order(request)).await {
+                    Ok(Ok(order)) => return order,
+                    // A cluster with a replica of an earlier release has no copies.
+                    Ok(Err(Failure::Answered(error))) if error.class == Class::Unsupported => {
+                        return GetSaveOrderResponse::default();
+                    }
+                    failed => tracing::debug!(error = ?failed.map(Result::err), "no order to save {bundle}"),
+                }
+            }
+            drop(timeout(pause, sessions.changed()).await);
+            pause = longer(pause);
+        }
+    }
+}
+
+fn longer(pause: Duration) -> Duration {
+    let longest = if link::is_metered() {
+        METERED_PAUSE
+    } else {
+        Duration::from_millis(ASK_EVERY)
+    };
+    longest.min(pause * 2)
+}
+
+fn holder(bundle: &str) -> Holder {
+    Holder {
+        kind: "saved".to_owned(),
+        id: bundle.to_owned(),
+    }
+}
+
+fn key_of(bytes: &[u8]) -> Result<Key, String> {
+    bytes
+        .try_into()
+        .map_err(|_| "the cluster has sent no valid key".to_owned())
+}
+
+async fn download(
+    context: &Context,
+    bundle: &str,
+    pending: PendingRestore,
+    progress: OnProgress<'_>,
+) -> Result<Download, String> {
+    let file = pending.file.unwrap_or_default();
+    let dir = context.data.join(DOWNLOADS);
+    palyra_worker::files::make_dir(&dir).map_err(|error| error.message)?;
+    let download = Download {
+        request: RestoreData {
+            bundle: bundle.to_owned(),
+            id: pending.id,
+            key: key_of(&pending.key)?,
+            size: file.size,
+        },
+        path: dir.join(bundle),
+    };
+    let fetched = Transfers::of_node()
+        .download(&file, &holder(bundle), &download.path, progress)
+        .await;
+    fetched.map_err(|error| format!("the copy cannot be downloaded: {} {}", error.code, error.message))?;
+    Ok(download)
+}
+
+/// Downloads the copy that must be in place before the first start of this version, if the cluster has one.
+///
+/// Errors: the outcome of an installation that must not begin.
+pub(super) async fn before_first_start(job: &Job, new: &Manifest) -> Result<Option<Download>, Outcome> {
+    let context = &job.context;
+    if !new.saves_data() || matches!(context.bundles.store.current(&new.name), Ok(Some(_))) {
+        return Ok(None);
+    }
+    let Some(pending) = context.saver.ask(&new.name, "").await.restore else {
+        return Ok(None);
+    };
+    let show = |progress: Progress| {
+        job.progress(
+            DOWNLOADED,
+            &format!("downloading the saved data: {} %", progress.percent()),
+        );
+    };
+    let downloaded = download(context, &new.name, pending, &show).await;
+    let failed = |cause| Outcome::failed("restore_failed", format!("nothing was started, because {cause}"));
+    downloaded.map(Some).map_err(failed)
+}
+
+impl Download {
+    /// Has the runner put the data in place. The task that saves confirms that to the cluster later.
+    pub(super) async fn restore(&self) -> palyra_bundle::Result<()> {
+        let restored = runner_client::restore_data(self.request.clone(), &self.path).await;
+        restored.map_err(|cause| palyra_bundle::Error {
+            code: code::IO,
+            message: format!("the saved data were not restored: {cause}"),
+            next: "an admin chooses another copy with `palyra data restore`, or none with `palyra data rm`"
+                .to_owned(),
+        })
+    }
+}
+
+/// Saves and restores for as long as the agent runs.
+pub(crate) async fn run(context: Arc<Context>) {
+    let mut attempts = BTreeMap::<String, Attempts>::new();
+    let mut pause = FIRST_PAUSE;
+    loop {
+        let bundles = saving_bundles(&context);
+        attempts.retain(|name, _| bundles.contains(name));
+        let mut next = Instant::now() + pause;
+        for name in bundles {
+            let due = tend(&context, &name, attempts.entry(name.clone()).or_default()).await;
+            next = due.map_or(next, |due| due.min(next));
+        }
+        let failures = attempts.iter().filter_map(|(name, attempts)| {
+            let (cause, _) = attempts.failure.as_ref()?;
+            Some(format!("{name}: {cause}"))
+        });
+        context
+            .checks
+            .set_saving_failure(&Vec::from_iter(failures).join("; "));
+        pause = tokio::select! {
+            () = context.saver.woken.notified() => FIRST_PAUSE,
+            () = sleep_until(next) => longer(pause),
+        };
+    }
+}
+
+/// The installed bundles that name data to save, and are not on trial.
+fn saving_bundles(context: &Context) -> Vec<String> {
+    let store = &context.bundles.store;
+    let saves = |name: &String| {
+        let current = store.current(name).ok().flatten();
+        let head = current.and_then(|current| current.head().ok());
+        head.is_some_and(|head| head.manifest().saves_data())
+            && store.state(name).is_ok_and(|state| state.tried().is_none())
+    };
+    names(store).filter(saves).collect()
+}
+
+/// Does what is due for one bundle. Returns the time at which more is due, if that is known.
+async fn tend(context: &Context, bundle: &str, attempts: &mut Attempts) -> Option<Instant> {
+    let order = context.saver.ask(bundle, "").await;
+    let every = Duration::from_millis(order.every_ms);
+    if order.restore.is_none() && (every.is_zero() || order.due_in_ms > 0) {
+        attempts.failure = None;
+        let due_in = Duration::from_millis(order.due_in_ms.min(palyra_types::limits::DAY));
+        return (!every.is_zero()).then(|| Instant::now() + due_in);
+    } else if let Some((_, retry_at)) = attempts.failure.as_ref().filter(|(_, at)| *at > Instant::now()) {
+        return Some(*retry_at);
+    }
+    // An attempt may stop a service, so a lasting fault must not repeat that much more often than the schedule would.
+    let (done, backoff) = match order.restore {
+        Some(pending) => (restore(context, bundle, pending).await, Duration::from_secs(60)),
+        None => (save(context, bundle, &order).await, every / 4),
+    };
+    attempts.failure = done.err().map(|cause| {
+        tracing::warn!("the saved data of {bundle}: {cause}");
+        (
+            cause,
+            Instant::now() + backoff.clamp(FIRST_PAUSE, Duration::from_secs(24 * 3_600)),
+        )
+    });
+    Some(Instant::now() + FIRST_PAUSE)
+}
+
+async fn restore(context: &Context, bundle: &str, pending: PendingRestore) -> Result<(), String> {
+    let id = pending.id.clone();
+    if !runner_client::has_restored(bundle, &id).await? {
+        let copy = download(context, bundle, pending, QUIET).await?;
+        drop(
+            services::postponement(&context.data, Some(bundle))
+                .wait(|_| ())
+                .await,
+        );
+        let _gate = context.saver.gate(bundle).lock_owned().await;
+        copy.restore().await.map_err(|error| error.message)?;
+    }
+    context.saver.ask(bundle, &id).await;
+    Ok(())
+}
+
+async fn save(context: &Context, bundle: &str, order: &GetSaveOrderResponse) -> Result<(), String> {
+    let request = SaveData {
+        bundle: bundle.to_owned(),
+        key: key_of(&order.key)?,
+        max_bytes: order.max_bytes,
+    };
+    // The runner blocks every change of the bundle while it works, so the long wait for an idle moment is here.
+    drop(
+        services::postponement(&context.data, Some(bundle))
+            .wait(|_| ())
+            .await,
+    );
+    let gate = context.saver.gate(bundle).lock_owned().await;
+    let made = runner_client::save_data(request).await;
+    drop(gate);
+    made?;
+    let file = palyra_runner::saved_file(bundle);
+    let uploaded = Transfers::of_node().upload(&file, &holder(bundle), QUIET).await;
+    runner_client::discard_saved(bundle).await;
+    uploaded.map_err(|error| format!("the copy cannot be uploaded: {} {}", error.code, error.message))?;
+    Ok(())
+}

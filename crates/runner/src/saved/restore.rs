@@ -1,0 +1,126 @@
+//! Puts a copy of saved data in the place of the services' state directories.
+//!
+//! ```text
+//! .BUNDLE.unpacking/          the copy, while it is checked
+//! .BUNDLE.restored            the id of the last restore, so that a repeated request changes nothing
+//! BUNDLE.SERVICE.replaced/    the data that the last restore has replaced
+//! ```
+//!
+//! Invariants: nothing is replaced before the whole copy has been checked and synced; only directories and files that
+//! cannot be executed are written, and only where the signed manifest names them.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use palyra_bundle::life::switch::DataCopy;
+use palyra_bundle::saved::{self, Entry};
+use palyra_host::files::{self, Folder, Mode};
+
+use super::{MARGIN, while_stopped};
+use crate::services::label;
+use crate::steps::{self, Refusal};
+use crate::{RestoreData, Settings, data, import, store, units};
+
+fn marker(bundle: &str) -> PathBuf {
+    data::root().join(format!(".{bundle}.restored"))
+}
+
+/// Whether the bundle's last restore had this id.
+pub(crate) fn is_done(bundle: &str, id: &str) -> Result<bool, Refusal> {
+    palyra_bundle::check_name(bundle)?;
+    Ok(fs::read_to_string(marker(bundle)).is_ok_and(|last| last == id))
+}
+
+/// Restores the copy whose bytes follow the request.
+pub(crate) fn restore(
+    settings: &Settings,
+    request: &RestoreData,
+    from: &mut dyn Read,
+) -> Result<(), Refusal> {
+    let name = &request.bundle;
+    steps::change(name, |found| {
+        if is_done(name, &request.id)? {
+            return Ok(());
+        }
+        // The end of a trial could put the earlier data back.
+        let is_settled = found.data_copy == DataCopy::None && !found.trial_has_units;
+        let running = found.state.running().filter(|_| is_settled);
+        let running = running.ok_or(format!("{name} is not installed, or is on trial"))?;
+        let manifest = import::verify_services(settings, store().installed(name, running).head())?;
+        let unpacked = data::root().join(format!(".{name}.unpacking"));
+        let checked = prepare(name, &unpacked).and_then(|()| {
+            let mut store_entry = |entry: Entry<'_>| write(name, &unpacked, entry);
+            saved::unpack(from.take(request.size), &request.key, &manifest, &mut store_entry)?;
+            Ok(nix::unistd::syncfs(File::open(&unpacked)?)?)
+        });
+        let swapped = checked
+            .map_err(|error| format!("nothing was replaced, because the copy is unusable: {error}"))
+            .and_then(|()| {
+                while_stopped(&Vec::from_iter(units::present(name).into_keys()), || {
+                    let done = swap(&unpacked).and_then(|()| {
+                        files::replace(
+                            &marker(name),
+                            request.id.as_bytes(),
+                            Mode::Initial(0o600),
+                            Folder::Any,
+                        )
+                    });
+                    done.map_err(|error| format!("the data could not be put in place: {error}"))
+                })
+            });
+        let _ = data::remove(&unpacked);
+        Ok(swapped?)
+    })
+}
+
+fn prepare(bundle: &str, unpacked: &Path) -> io::Result<()> {
+    data::make_root()?;
+    data::check_renamable(bundle)?;
+    data::remove(unpacked)?;
+    files::make_dir(unpacked, 0o700, Folder::Any)
+}
+
+/// Everything belongs to root. The start of a service makes its user the owner.
+fn write(bundle: &str, unpacked: &Path, entry: Entry<'_>) -> io::Result<()> {
+    let path = unpacked
+        .join(label(bundle, entry.service))
+        .join(PathBuf::from_iter(entry.names));
+    data::check_free(unpacked, entry.size.saturating_add(MARGIN))?;
+    let mut directories = DirBuilder::new();
+    directories.recursive(true).mode(0o700);
+    let Some(content) = entry.content else {
+        return directories.create(&path);
+    };
+    directories.create(files::folder_of(&path))?;
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path)?;
+    if io::copy(content, &mut file)? != entry.size {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    let modified = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(entry.modified));
+    file.set_modified(modified.unwrap_or(SystemTime::UNIX_EPOCH))
+}
+
+fn swap(unpacked: &Path) -> io::Result<()> {
+    let labels: Vec<_> = fs::read_dir(unpacked)?.collect::<io::Result<_>>()?;
+    for label in labels.iter().map(fs::DirEntry::file_name) {
+        let live = data::root().join(&label);
+        if live.exists() {
+            let replaced = data::root().join(format!("{}.replaced", label.display()));
+            data::remove(&replaced)?;
+            data::rename(&live, &replaced)?;
+            tracing::warn!(
+                "the data that a restore has replaced are in {}",
+                replaced.display()
+            );
+        }
+        data::rename(&unpacked.join(&label), &live)?;
+    }
+    Ok(())
+}
