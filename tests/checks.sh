@@ -43,7 +43,7 @@ check parts   console-basics    suite console form_input_survives markup_in_user
 check parts   api-story         suite api story
 check parts   week-basics       suite week disks services patches true_checks inventory unit_logs last_night \
     disruptions root_jobs root_bundles applications deployments migration conversion containers system_files logins \
-    tools scrapes access owner_file replacement contractor cuts restored theft
+    tools scrapes access owner_file replacement saved_data contractor cuts restored theft
 
 check full    real-registry     real registry 25 --nemesis power,partition:leader
 check full    upgrade-from-0.3  rolling_upgrade f36e38c
@@ -80,6 +80,7 @@ check full    chaos-mutant      chaos_mutant
 
 check long    static-agents     static_agents
 check long    systems           other_systems
+check long    os                suite os
 check long    windows           suite windows
 check long    local-model       suite models local_model
 check long    long-sim-mix      simulation 1..10000

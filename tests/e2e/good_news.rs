@@ -252,7 +252,8 @@ fn stall_disk(cluster: &mut Healthy) -> bool {
 }
 
 /// The starts of the statements that only a cluster with zones, a standby or an archive makes.
-const NEEDS_OTHER_SETTINGS: [&str; 5] = [
+const NEEDS_OTHER_SETTINGS: [&str; 6] = [
+    "* app ok ",
     "blobs * copied",
     "sites ",
     "* is a standby",

@@ -27,6 +27,7 @@ const REASONS: &[(&[&str], &str)] = &[
     (&["ssh", "ssh-config"], "they run or configure ssh on the operator's machine; the page of connections lists it"),
     (&["logs"], "it merges and follows in a terminal; the page of a node shows the logs of its units"),
     (&["inventory"], "its tables and files are for spreadsheets and scanners on the operator's machine"),
+    (&["data"], "its copies are files for the operator's machine; a deployment's page warns of missing or old ones"),
     (&["console", "login", "logout", "whoami"], "they sign in; every page shows the operator and the role"),
     (&["can-i"], "the console shows its decisions as buttons that are enabled, disabled or left out"),
     (&["explain"], "it prints the manual's page of an error code"),

@@ -144,8 +144,8 @@ mounted_image() {
     is_empty 'the image/usr/local'
     says 'has no identity' paste_as_root "$current $options"
     cmp bin/agents/palyra-agent-linux-aarch64 'the image/usr/local/bin/palyra-agent'
-    says '^600$' stat -c %a 'the image/etc/palyra/first-boot/key'
-    says "first-boot --name 'pi-{serial}' '--manage=till'" cat 'the image/etc/palyra/first-boot/run'
+    says '^600$' stat -c %a 'the image/etc/palyra-first-boot/key'
+    says "first-boot --name 'pi-{serial}' '--manage=till'" cat 'the image/etc/palyra-first-boot/run'
     says 'has no identity' paste_as_root "$current $options --without-key"
     fails 1 '' grep -rq palyra-ticket 'the image'
     rm bin/agents/palyra-agent-linux-aarch64

@@ -74,7 +74,7 @@ images() {
         lab start "box-$number"
     done
     await 600 "nine deployments" says '9 of 9 current' palyra deployment describe boxes
-    says 'palyra-ticket' on box-10 'cat /etc/palyra/first-boot/key'
+    says 'palyra-ticket' on box-10 'cat /etc/palyra-first-boot/key'
     lab stop box-10
     lab start box-10
     ip route del blackhole "$late"
