@@ -61,7 +61,7 @@ purge_node() { # purge_node NAME PROGRAM
         rmdir "$units/$unit.d" 2>/dev/null || true
     done
     if runs palyra-runner@ "$2"; then
-        rm -rf /var/lib/palyra-runner $units/.palyra-reserve || true
+        rm -rf /var/lib/palyra-runner /etc/palyra-originals $units/.palyra-reserve || true
         rm -f /etc/palyra/runner.toml /etc/palyra/capabilities.d/standard.toml /etc/palyra/capabilities.d/checks.toml \
             $units/palyra-runner.socket $units/palyra-runner@.service
         rmdir "$units"/palyra-*.service.wants 2>/dev/null || true

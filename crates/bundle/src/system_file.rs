@@ -19,8 +19,9 @@ const FILES_MAX: usize = 64;
 /// The largest system file, in bytes.
 const SIZE_MAX: u64 = 1 << 20;
 /// The starts of the paths that belong to Palyra, or that a reboot empties.
-const RESERVED: [&str; 10] = [
+const RESERVED: [&str; 11] = [
     "/etc/palyra/",
+    "/etc/palyra-",
     "/var/lib/palyra",
     "/var/lib/private/",
     "/usr/bin/palyra",

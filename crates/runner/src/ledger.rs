@@ -61,11 +61,11 @@ struct Owned {
 
 /// The system files of all bundles on a machine.
 pub struct Ledger {
-    /// The directory with the records, which only root can read. Its parent has a reserve for a full disk.
+    /// The directory with the records, which only root can read.
     pub dir: PathBuf,
     /// The directory that paths start at.
     pub root: PathBuf,
-    /// A directory with a reserve on the file system of most system files.
+    /// A directory with a reserve on the file system of the records, and of most system files.
     pub spares: PathBuf,
 }
 
@@ -130,7 +130,7 @@ impl Ledger {
     }
 
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        Reserve::of(files::folder_of(&self.dir)).replace(path, bytes, 0o600, Folder::Data)
+        Reserve::of(&self.spares).replace(path, bytes, 0o600, Folder::Data)
     }
 
     /// Keeps two bundles from taking one path at the same time.

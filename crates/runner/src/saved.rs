@@ -18,7 +18,7 @@ use palyra_bundle::{Installed, Manifest, Service};
 use palyra_host::files::{self, Folder};
 use palyra_host::systemd::call;
 
-use crate::services::{DIRECTORY, Postponement, label, unit};
+use crate::services::{DIRECTORY, Postponement, instance, label, unit};
 use crate::steps::{self, Refusal};
 use crate::{SOCKET, SaveData, Settings, data, import, saved_file, store, units};
 
@@ -71,6 +71,7 @@ fn write_copy(
         let output = Path::new("/var/cache/private").join(DIRECTORY).join(&label);
         data::remove(&output).map_err(unwritable)?;
         let packed = units::run_save_command(settings, copy, manifest, service)
+            .and_then(|()| check_written(service, &output))
             .and_then(|()| pack(&mut packer, service, save, &output));
         let _ = data::remove(&output);
         packed?;
@@ -81,29 +82,44 @@ fn write_copy(
     packer.finish().map(drop).map_err(unwritable)
 }
 
+/// Keeps a command that only seems to succeed from displacing the good copies with empty ones.
+fn check_written(service: &Service, output: &Path) -> Result<(), String> {
+    if fs::read_dir(output).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Ok(());
+    }
+    Err(format!(
+        "`save.command` of the service {} has written nothing to $PALYRA_SAVE_DIR",
+        service.name
+    ))
+}
+
 /// Reads the state directories at one moment, while no application works on them.
 fn pack_in_place(
     packer: &mut Packer<Limited>,
     bundle: &str,
     services: &[(&Service, &Save)],
 ) -> Result<(), String> {
-    let locks = take_locks(bundle)?;
+    let label_of = |service: &Service| label(bundle, &service.name);
     let stopping = services
         .iter()
         .filter(|(_, save)| save.method == Some(Method::Stop));
-    let stopping = Vec::from_iter(stopping.map(|(service, _)| unit(&label(bundle, &service.name))));
-    // A service may need its lock to exit, and those that are only locked must stay so.
-    let _locks = stopping.is_empty().then_some(locks);
+    let stopping = Vec::from_iter(stopping.map(|(service, _)| unit(&label_of(service))));
+    if !stopping.is_empty() {
+        // A service may need its lock to exit, so this only waits for a moment without work.
+        drop(take_locks(bundle)?);
+    }
+    let instances = || Vec::from_iter(services.iter().map(|(service, _)| instance(&label_of(service))));
     while_stopped(&stopping, || {
-        let _locks = (!stopping.is_empty()).then(|| take_locks(bundle)).transpose()?;
-        services.iter().try_for_each(|(service, save)| {
-            pack(
-                packer,
-                service,
-                save,
-                &data::root().join(label(bundle, &service.name)),
-            )
-        })
+        let before = instances();
+        let _locks = take_locks(bundle)?;
+        for (service, save) in services {
+            pack(packer, service, save, &data::root().join(label_of(service)))?;
+        }
+        // Each run of a service has a new lock.
+        if instances() != before {
+            return Err("a service has started or stopped while its files were read".to_owned());
+        }
+        Ok(())
     })
 }
 

@@ -15,11 +15,12 @@ use palyra_host::systemd::call;
 
 use crate::ledger::{Entry, Ledger, Properties, Record, Wanted};
 use crate::services::has_selinux;
-use crate::{Activate, STORE, Settings, UNITS, secrets};
+use crate::{Activate, Settings, UNITS, secrets};
 
+/// The records stay beside the files, so that each slot of an A/B system has its own originals, and gets the files.
 fn ledger() -> Ledger {
     Ledger {
-        dir: Path::new(STORE).join(".files"),
+        dir: "/etc/palyra-originals".into(),
         root: "/".into(),
         spares: UNITS.into(),
     }

@@ -211,7 +211,7 @@ pub(super) fn run_save_command(
     if user.is_empty() {
         return Err(format!("the service {} has no unit", service.name));
     }
-    let name = format!("palyra-save-{}.service", label(&copy.name, &service.name));
+    let name = text::save_unit(&label(&copy.name, &service.name));
     let file = Path::new(RUNTIME_UNITS).join(&name);
     let text = text::of_save_command(settings, copy, manifest, &command, &user)?;
     fs::write(&file, text).map_err(|error| format!("{name}: {error}"))?;

@@ -78,6 +78,8 @@ fn replacement_saves_nothing_until_it_has_restored_the_newest_copy() {
         new_id,
         reason: String::new(),
     };
+    world.refuse("E3301", operator("root"), replace.clone());
+    world.accept(operator("root"), command(&world, "remove_copies", new_id));
     world.refuse("E3312", operator("ann"), replace.clone());
     world.accept(operator("root"), replace);
     assert_eq!(copies(&world, new_id), [digest("tuesday"), digest("monday")]);
@@ -97,4 +99,16 @@ fn replacement_saves_nothing_until_it_has_restored_the_newest_copy() {
     save(&mut world, "n1", "wednesday");
     assert_eq!(copies(&world, new_id), [digest("wednesday"), digest("tuesday")]);
     world.refuse("E3310", operator("root"), command(&world, "remove_copies", other));
+}
+
+#[test]
+fn cancelled_restore_keeps_the_copies_and_lets_the_machine_save_again() {
+    let (mut world, [till, ..]) = tills();
+    save(&mut world, "n0", "monday");
+    world.accept(operator("root"), command(&world, "request_restore", till));
+    world.at += 10_000;
+    refuse(&mut world, "n0", "tuesday", 10);
+    world.accept(operator("root"), command(&world, "cancel_restore", till));
+    save(&mut world, "n0", "tuesday");
+    assert_eq!(copies(&world, till), [digest("tuesday"), digest("monday")]);
 }

@@ -101,7 +101,8 @@ make_tree() { # make_tree VERSION OPTION...: creates the directory `tree`, with 
     rm -rf tree
     cp -a "$base_tree" tree
     configure_system "$run/tree" "$1"
-    says 'has no identity' sh -s -- --image "$run/tree" --name box --manage till "${@:2}" <<<"$install_line \"\$@\""
+    says 'has no identity' sh -s -- --image "$run/tree" --name box --manage till --owner "$(cat owner-key.pub)" \
+        "${@:2}" <<<"$install_line \"\$@\""
 }
 
 make_file_system() { # make_file_system TYPE DIRECTORY FILE START_MIB SIZE_MIB

@@ -54,6 +54,7 @@ check_fallback() {
 
 part_factory() {
     make_signer maker
+    ssh-keygen -q -t ed25519 -N '' -f owner-key
     make_disk
     power_on
     await_job
@@ -65,10 +66,35 @@ part_factory() {
     echo "factory: the machine has enrolled, and runs version 1 in slot A"
 }
 
+# The service logs a system file of its bundle, and counts its starts in its data.
+install_application() {
+    echo hello | put shop/greeting
+    put shop/run 0755 <<'END'
+#!/bin/sh
+set -e
+greeting=$(cat /etc/greeting)
+echo >>"$STATE_DIRECTORY/starts"
+echo "shop says $greeting at start $(wc -l <"$STATE_DIRECTORY/starts")"
+exec sleep infinity
+END
+    put shop/bundle.toml <<'END'
+name = "shop"
+version = "1"
+trial = { healthy_for = "5s", start_within = "5m" }
+service = [{ name = "till", program = "./run" }]
+file = [{ path = "/etc/greeting", source = "greeting" }]
+END
+    says '' palyra bundle pack shop --key owner-key --out shop.bundle
+    says '' palyra bundle push shop.bundle
+    says '1 of 1 succeeded' palyra bundle install shop@1 --node box --yes --timeout 20m
+}
+
 part_good() {
+    install_application
     new_bundle
     keep_upgrade
-    echo "good: version $running was kept in slot $slot"
+    says 'shop says hello at start 2' console
+    echo "good: version $running was kept in slot $slot, with the bundle's service, file and data"
 
     mark_console
     says '' palyra node invoke box machine.reboot

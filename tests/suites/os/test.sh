@@ -3,7 +3,7 @@
 #
 #   PALYRA_BIN=target/debug tests/suites/os/test.sh [PART...]
 #
-#   good        a good image is kept, also after another reboot
+#   good        a good image is kept, also after another reboot; a bundle works in the new slot
 #   refused     the running version changes nothing; an older version and a foreign signature are refused
 #   offline     an image without a network falls back, and its rollout pauses
 #   panic       an image whose kernel panics falls back
@@ -40,7 +40,7 @@ check_host() {
         skip "this host does not allow a network namespace with a tap device: $output"
     for pair in qemu-system-x86_64:qemu-system-x86 debootstrap:debootstrap rauc:rauc mksquashfs:squashfs-tools \
         grub-mkimage:grub-common mke2fs:e2fsprogs sfdisk:fdisk ip:iproute2 strip:binutils openssl:openssl jq:jq \
-        curl:curl; do
+        curl:curl ssh-keygen:openssh-client; do
         command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
     done
     [ -f /usr/lib/grub/i386-pc/boot.img ] || missing+=(grub-pc-bin)

@@ -38,7 +38,7 @@ has_saved() { # has_saved SALES
 newest_copy() { palyra data describe counter till-14 -o json | sed -n 's/^ *"digest": "\(.*\)",$/\1/p' | head -n 1; }
 
 saved_data() {
-    local address mac name spare line copy token
+    local mac name spare line copy token
     owner_keys
     make_image --name 'till-{mac}'
     for name in selling new-box; do
@@ -96,6 +96,10 @@ saved_data() {
     sell new-box
     says 'by version 2 on till-14' guide saved-data 'palyra data describe'
     says written guide saved-data 'palyra data download'
+    on new-box 'systemctl stop palyra-node'
+    says requested guide saved-data 'palyra data restore'
+    says cancelled palyra data restore counter till-14 --cancel --yes
+    says '^till-14  *counter  *kept' palyra data ls
     says requested guide saved-data 'palyra data restore' --copy "${copy:0:12}"
     on new-box 'systemctl restart palyra-node'
     await 120 "the restore" says '^till-14  *counter  *kept' palyra data ls

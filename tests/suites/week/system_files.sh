@@ -93,7 +93,7 @@ END
     says '4 of 4 succeeded' guide system-files 'palyra bundle uninstall'
     for name in till-{1,2,3,4}; do
         on "$name" '[ ! -e /root/.ssh/authorized_keys2 ] && [ ! -e /etc/chrony/conf.d/site.conf ]
-            [ -z "$(ls /var/lib/palyra-runner/.files)" ] && dpkg --verify nftables | (! grep /etc)
+            [ -z "$(ls /etc/palyra-originals)" ] && dpkg --verify nftables | (! grep /etc)
             systemctl disable --now nftables'
         ungrant "$name"
     done

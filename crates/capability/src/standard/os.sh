@@ -6,6 +6,7 @@
 #   installed   the other slot is complete
 #   cause       why the machine is going back
 #   result      JOB OUTCOME, and the cause in a second line: how the last upgrade has ended
+#   if-OUTCOME  each possible result, written in advance, so that an upgrade can end on a full disk
 os_dir=/var/lib/palyra-runner/.os-upgrade
 # The guard leaves the agent this many seconds to start, and to go back by itself with a better cause.
 os_guard_margin=120
@@ -17,8 +18,8 @@ os_store() { # os_store FILE LINE...
     (umask 022 && printf '%s\n' "$@" >"$os_file.new") && sync && mv "$os_file.new" "$os_file" && sync
 }
 os_end() { # os_end OUTCOME [CAUSE]
-    os_store result "$trial_job $1" "${2:-}"
-    rm -f $os_dir/trial
+    os_store result "$trial_job $1" "${2:-}" || mv "$os_dir/if-$1" $os_dir/result
+    rm -f $os_dir/trial $os_dir/if-*
     sync
 }
 
@@ -60,7 +61,9 @@ end_if_back() {
     fi
 }
 
-is_older() { [ "$1" != "$2" ] && [ "$(printf '%s\n' "$1" "$2" | sort -V | head -n 1)" = "$1" ]; }
+# With a tilde, 2.0-rc1 sorts before 2.0.
+sortable() { printf '%s\n' "$@" | sed 's/-\([A-Za-z]\)/~\1/'; }
+is_older() { [ "$1" != "$2" ] && [ "$(sortable "$1" "$2" | sort -V | head -n 1)" = "$(sortable "$1")" ]; }
 
 # Installs the image. The agent has the machine rebooted afterwards, when nothing postpones that.
 os_upgrade() { # os_upgrade TRIAL_SECONDS
@@ -81,11 +84,16 @@ os_upgrade() { # os_upgrade TRIAL_SECONDS
         return
     fi
     # Otherwise the cluster could bring back any image that was ever signed, with its vulnerabilities.
+    [ -n "$booted_version" ] ||
+        fail "the running system has no version; on the machine, add IMAGE_VERSION=VERSION to /etc/os-release"
     ! is_older "$version" "$booted_version" ||
         fail "the image has version $version, which is older than $booted_version; sign it with a higher version"
     [ "$booted_status" = good ] || fail "the running slot $booted is not marked as good, so there would be no way" \
         "back; the system must run 'rauc status mark-good' at each boot"
     rm -f $os_dir/installed $os_dir/cause
+    for outcome in kept fell_back interrupted not_installed; do
+        os_store "if-$outcome" "$PALYRA_DISPATCH_ID $outcome" "the disk was too full to record the cause"
+    done
     os_store trial "$PALYRA_DISPATCH_ID $(boot_id) $booted $1"
     read_trial
     if ! rauc install "$image" >&2; then
@@ -123,13 +131,17 @@ os_status() {
 
 os_reboot() {
     os_lock
-    read_trial && [ -e $os_dir/installed ] && ! has_rebooted || fail "no installed system waits for a reboot"
+    if ! read_trial || [ ! -e $os_dir/installed ] || has_rebooted; then
+        fail "no installed system waits for a reboot"
+    fi
     reboot_now
 }
 
 os_keep() {
     os_lock
-    read_booted && has_rebooted && [ "$booted" != "$trial_slot" ] || fail "no system is on trial"
+    if ! read_booted || ! has_rebooted || [ "$booted" = "$trial_slot" ]; then
+        fail "no system is on trial"
+    fi
     [ ! -e $os_dir/cause ] || fail "the machine is going back"
     rauc status mark-good booted >&2
     os_end kept

@@ -57,6 +57,9 @@ pub(crate) enum Verb {
     Restore {
         #[command(flatten)]
         which: Chosen,
+        /// End the restore that waits instead. The machine keeps the data that it has, and saves them again
+        #[arg(long, conflicts_with = "copy")]
+        cancel: bool,
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
@@ -171,23 +174,7 @@ async fn dispatch(global: &Global, client: &Client, verb: Verb) -> Result {
         }
         Verb::Describe(which) => describe(global, client, which).await,
         Verb::Download { which, out } => download(global, client, which, &out).await,
-        Verb::Restore { which, yes } => {
-            let Named { bundle, node } = &which.of;
-            if !yes {
-                let effect =
-                    format!("{node} will replace its present data of {bundle}, and restart its services");
-                confirm(&effect, "the same command")?;
-            }
-            let request = wire::RestoreSavedCopyRequest {
-                request_id: global.request_id(),
-                bundle: bundle.clone(),
-                node: node.clone(),
-                digest: which.copy.unwrap_or_default(),
-            };
-            let answer = client.restore_saved_copy(request).await?;
-            let state = format!("{node} restores the copy when it next asks; see `palyra data ls {bundle}`");
-            out.message(&answer, answer.write.into(), &[("requested", state)])
-        }
+        Verb::Restore { which, cancel, yes } => restore(global, client, which, cancel, yes).await,
         Verb::Rm { which, yes } => {
             let Named { bundle, node } = which;
             let removed = format!("the copies of {bundle} from {node}");
@@ -220,6 +207,41 @@ async fn save(global: &Global, client: &Client, options: Save) -> Result {
     }
     let lines = [("schedule", schedule_text(answer.schedule.as_ref()))];
     global.out().message(&answer, answer.write.into(), &lines)
+}
+
+async fn restore(global: &Global, client: &Client, which: Chosen, cancel: bool, yes: bool) -> Result {
+    let Named { bundle, node } = &which.of;
+    let (effect, done) = if cancel {
+        (
+            format!(
+                "{node} will keep the data of {bundle} that it has, and new copies will displace the old ones"
+            ),
+            (
+                "cancelled",
+                format!("no restore of {bundle} waits for {node}; one that has begun may still end"),
+            ),
+        )
+    } else {
+        (
+            format!("{node} will replace its present data of {bundle}, and restart its services"),
+            (
+                "requested",
+                format!("{node} restores the copy when it next asks; see `palyra data ls {bundle}`"),
+            ),
+        )
+    };
+    if !yes {
+        confirm(&effect, "the same command")?;
+    }
+    let request = wire::RestoreSavedCopyRequest {
+        request_id: global.request_id(),
+        bundle: bundle.clone(),
+        node: node.clone(),
+        digest: which.copy.unwrap_or_default(),
+        cancel,
+    };
+    let answer = client.restore_saved_copy(request).await?;
+    global.out().message(&answer, answer.write.into(), &[done])
 }
 
 async fn describe(global: &Global, client: &Client, which: Named) -> Result {

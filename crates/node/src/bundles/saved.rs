@@ -161,12 +161,19 @@ async fn download(
 /// Errors: the outcome of an installation that must not begin.
 pub(super) async fn before_first_start(job: &Job, new: &Manifest) -> Result<Option<Download>, Outcome> {
     let context = &job.context;
-    if !new.saves_data() || matches!(context.bundles.store.current(&new.name), Ok(Some(_))) {
+    if new.services.is_empty() || matches!(context.bundles.store.current(&new.name), Ok(Some(_))) {
         return Ok(None);
     }
     let Some(pending) = context.saver.ask(&new.name, "").await.restore else {
         return Ok(None);
     };
+    let failed = |cause| Outcome::failed("restore_failed", format!("nothing was started, because {cause}"));
+    if !new.saves_data() {
+        return Err(failed(format!(
+            "saved data wait, and no service of {} has `save`; deploy a version that has, or see `palyra data restore`",
+            new.id()
+        )));
+    }
     let show = |progress: Progress| {
         job.progress(
             DOWNLOADED,
@@ -174,7 +181,6 @@ pub(super) async fn before_first_start(job: &Job, new: &Manifest) -> Result<Opti
         );
     };
     let downloaded = download(context, &new.name, pending, &show).await;
-    let failed = |cause| Outcome::failed("restore_failed", format!("nothing was started, because {cause}"));
     downloaded.map(Some).map_err(failed)
 }
 
@@ -185,7 +191,7 @@ impl Download {
         restored.map_err(|cause| palyra_bundle::Error {
             code: code::IO,
             message: format!("the saved data were not restored: {cause}"),
-            next: "an admin chooses another copy with `palyra data restore`, or none with `palyra data rm`"
+            next: "an admin chooses another copy with `palyra data restore`, or none with its --cancel"
                 .to_owned(),
         })
     }

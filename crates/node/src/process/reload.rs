@@ -400,14 +400,23 @@ impl Reloader {
         let announced = own.iter().map(|entry| self.announce(entry)).collect();
         self.executor.slots.set(own);
         self.servers.set(servers, announced, &self.data);
+        self.publish(&obstacles, trusted_keys, bundles);
+        Reloaded::between(&before, entries, obstacles)
+    }
+
+    /// Shows the result of a reload in the agent's status.
+    fn publish(&self, obstacles: &[String], trusted_keys: String, bundles: Vec<bundles::BundleStatus>) {
         self.servers.publish(&self.status);
         self.status.send_modify(|status| {
-            status.obstacles.clone_from(&obstacles);
+            status.obstacles = obstacles.to_vec();
             status.trusted_keys = trusted_keys;
             status.bundles = bundles;
-            machine.bundles.reports.describe(&mut status.bundles);
+            self.executor
+                .machine
+                .bundles
+                .reports
+                .describe(&mut status.bundles);
         });
-        Reloaded::between(&before, entries, obstacles)
     }
 
     /// Waits for the MCP servers to start and for the cluster to accept the capabilities, and completes the result.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! .BUNDLE.unpacking/          the copy, while it is checked
+//! .BUNDLE.unpacking/.id       the id of the restore, once the copy has passed. A repeat then moves what is left
 //! .BUNDLE.restored            the id of the last restore, so that a repeated request changes nothing
 //! BUNDLE.SERVICE.replaced/    the data that the last restore has replaced
 //! ```
@@ -9,12 +10,14 @@
 //! Invariants: nothing is replaced before the whole copy has been checked and synced; only directories and files that
 //! cannot be executed are written, and only where the signed manifest names them.
 
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use palyra_bundle::Manifest;
 use palyra_bundle::life::switch::DataCopy;
 use palyra_bundle::saved::{self, Entry};
 use palyra_host::files::{self, Folder, Mode};
@@ -23,6 +26,8 @@ use super::{MARGIN, while_stopped};
 use crate::services::label;
 use crate::steps::{self, Refusal};
 use crate::{RestoreData, Settings, data, import, store, units};
+
+const ID: &str = ".id";
 
 fn marker(bundle: &str) -> PathBuf {
     data::root().join(format!(".{bundle}.restored"))
@@ -51,29 +56,41 @@ pub(crate) fn restore(
         let running = running.ok_or(format!("{name} is not installed, or is on trial"))?;
         let manifest = import::verify_services(settings, store().installed(name, running).head())?;
         let unpacked = data::root().join(format!(".{name}.unpacking"));
-        let checked = prepare(name, &unpacked).and_then(|()| {
-            let mut store_entry = |entry: Entry<'_>| write(name, &unpacked, entry);
-            saved::unpack(from.take(request.size), &request.key, &manifest, &mut store_entry)?;
-            Ok(nix::unistd::syncfs(File::open(&unpacked)?)?)
-        });
-        let swapped = checked
-            .map_err(|error| format!("nothing was replaced, because the copy is unusable: {error}"))
-            .and_then(|()| {
-                while_stopped(&Vec::from_iter(units::present(name).into_keys()), || {
-                    let done = swap(&unpacked).and_then(|()| {
-                        files::replace(
-                            &marker(name),
-                            request.id.as_bytes(),
-                            Mode::Initial(0o600),
-                            Folder::Any,
-                        )
-                    });
-                    done.map_err(|error| format!("the data could not be put in place: {error}"))
-                })
-            });
+        let has_begun = fs::read_to_string(unpacked.join(ID)).is_ok_and(|begun| begun == request.id);
+        if !has_begun && let Err(error) = unpack(request, from, &manifest, &unpacked) {
+            let _ = data::remove(&unpacked);
+            return Err(format!("nothing was replaced, because the copy is unusable: {error}").into());
+        }
+        while_stopped(&Vec::from_iter(units::present(name).into_keys()), || {
+            let done = swap(&unpacked).and_then(|()| data::rename(&unpacked.join(ID), &marker(name)));
+            done.map_err(|error| format!("the data could not be put in place: {error}"))
+        })?;
         let _ = data::remove(&unpacked);
-        Ok(swapped?)
+        Ok(())
     })
+}
+
+/// Checks the copy and writes it to `unpacked`. Then deletes what the restore before this one has replaced.
+fn unpack(
+    request: &RestoreData,
+    from: &mut dyn Read,
+    manifest: &Manifest,
+    unpacked: &Path,
+) -> io::Result<()> {
+    let name = &request.bundle;
+    prepare(name, unpacked)?;
+    let mut store_entry = |entry: Entry<'_>| write(name, unpacked, entry);
+    saved::unpack(from.take(request.size), &request.key, manifest, &mut store_entry)?;
+    nix::unistd::syncfs(File::open(unpacked)?)?;
+    for label in labels_in(unpacked)? {
+        data::remove(&replaced(&data::root(), &label))?;
+    }
+    files::replace(
+        &unpacked.join(ID),
+        request.id.as_bytes(),
+        Mode::Initial(0o600),
+        Folder::Any,
+    )
 }
 
 fn prepare(bundle: &str, unpacked: &Path) -> io::Result<()> {
@@ -107,13 +124,25 @@ fn write(bundle: &str, unpacked: &Path, entry: Entry<'_>) -> io::Result<()> {
     file.set_modified(modified.unwrap_or(SystemTime::UNIX_EPOCH))
 }
 
+fn labels_in(unpacked: &Path) -> io::Result<Vec<OsString>> {
+    let entries: Vec<_> = fs::read_dir(unpacked)?.collect::<io::Result<_>>()?;
+    let names = entries.iter().map(fs::DirEntry::file_name);
+    Ok(names.filter(|name| name != ID).collect())
+}
+
+fn replaced(root: &Path, label: &OsStr) -> PathBuf {
+    root.join(format!("{}.replaced", label.display()))
+}
+
+/// Moves each directory in `unpacked` to the one above it. This can be repeated after an interruption at any point.
 fn swap(unpacked: &Path) -> io::Result<()> {
-    let labels: Vec<_> = fs::read_dir(unpacked)?.collect::<io::Result<_>>()?;
-    for label in labels.iter().map(fs::DirEntry::file_name) {
-        let live = data::root().join(&label);
-        if live.exists() {
-            let replaced = data::root().join(format!("{}.replaced", label.display()));
-            data::remove(&replaced)?;
+    let root = files::folder_of(unpacked);
+    for label in labels_in(unpacked)? {
+        let (live, replaced) = (root.join(&label), replaced(root, &label));
+        if replaced.exists() {
+            // The data were set aside before an interruption, and the service has started without any since.
+            data::remove(&live)?;
+        } else if live.exists() {
             data::rename(&live, &replaced)?;
             tracing::warn!(
                 "the data that a restore has replaced are in {}",
@@ -123,4 +152,36 @@ fn swap(unpacked: &Path) -> io::Result<()> {
         data::rename(&unpacked.join(&label), &live)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_swap_keeps_the_data_that_the_first_has_set_aside() {
+        let root = tempfile::tempdir().unwrap();
+        let before = [
+            ("shop.done", "restored, and used since"),
+            ("shop.done.replaced", "own"),
+            ("shop.half", "new and empty"),
+            ("shop.half.replaced", "own"),
+            (".shop.unpacking/shop.half", "restored"),
+            ("shop.next", "own"),
+            (".shop.unpacking/shop.next", "restored"),
+        ];
+        for (dir, text) in before {
+            fs::create_dir_all(root.path().join(dir)).unwrap();
+            fs::write(root.path().join(dir).join("sales"), text).unwrap();
+        }
+        swap(&root.path().join(".shop.unpacking")).unwrap();
+        let sales = |dir: &str| fs::read_to_string(root.path().join(dir).join("sales")).unwrap();
+        assert_eq!(
+            ["shop.done", "shop.half", "shop.next"].map(sales),
+            ["restored, and used since", "restored", "restored"]
+        );
+        for service in ["done", "half", "next"] {
+            assert_eq!(sales(&format!("shop.{service}.replaced")), "own");
+        }
+    }
 }

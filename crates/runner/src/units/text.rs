@@ -11,7 +11,7 @@ use palyra_bundle::{Installed, Manifest, Service};
 use palyra_host::systemd::systemd_quote;
 
 use crate::containers::{self, Container};
-use crate::services::{DIRECTORY, label, with_credentials};
+use crate::services::{DIRECTORY, credentials_dir, label, with_credentials};
 use crate::{Settings, secrets, system};
 
 /// systemd's own limit for a start, in seconds.
@@ -38,6 +38,11 @@ pub(super) fn of(
     Ok(with_common_lines(start, copy, service))
 }
 
+/// The name of the unit that runs `save.command` for the service with this label.
+pub(super) fn save_unit(label: &str) -> String {
+    format!("palyra-save-{label}.service")
+}
+
 /// The unit that runs `command` once, as `user` and with all that the service of that name has.
 pub(super) fn of_save_command(
     settings: &Settings,
@@ -50,6 +55,10 @@ pub(super) fn of_save_command(
     let mut lines = program_lines(settings, copy, manifest, command)?;
     // The end of this unit must not delete the service's runtime directory.
     lines.retain(|line| !line.starts_with("RuntimeDirectory=") && !line.starts_with("Type="));
+    let own_credentials = format!("/run/credentials/{}", save_unit(&label));
+    for line in &mut lines {
+        *line = line.replace(&credentials_dir(&label), &own_credentials);
+    }
     lines.extend([
         format!("Type=oneshot\nTimeoutStartSec={SAVE_TIMEOUT}s\nUser={user}"),
         format!("CacheDirectory={DIRECTORY}/{label}\nCacheDirectoryMode=0700"),

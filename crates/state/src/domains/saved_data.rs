@@ -14,7 +14,7 @@ use bytes::Bytes;
 use palyra_types::rights::Permission;
 use palyra_types::rights::areas::SECRETS;
 use palyra_types::rights::permissions::CONFIGURE;
-pub(crate) use rules::{add_copy, apply, check_replacement, check_upload, forget, hand_over};
+pub(crate) use rules::{add_copy, apply, check_replacement, check_upload, common_bundle, forget, hand_over};
 
 pub use crate::commands::saved_data::{Action, Command};
 use crate::deployments::{self, Deployment};
@@ -124,7 +124,7 @@ pub struct SetSchedule {
     pub seed_sealed: Bytes,
 }
 
-/// Opens a [`Restore`] of one of a machine's copies. Actor: admin. Reply: `Done`.
+/// Opens a [`Restore`] of one of a machine's copies, or cancels the open one. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RequestRestore {
     /// The machine.
@@ -136,6 +136,9 @@ pub struct RequestRestore {
     /// The copy.
     #[prost(message, required, tag = "3")]
     pub digest: Digest,
+    /// Ends the open restore instead, whichever copy it has.
+    #[prost(bool, tag = "4")]
+    pub cancel: bool,
 }
 
 /// Ends a [`Restore`], if it is still the open one. Actor: that node. Reply: `Done`.

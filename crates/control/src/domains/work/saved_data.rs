@@ -250,6 +250,7 @@ impl Control {
             device_id,
             bundle,
             digest: copy.digest,
+            cancel: request.cancel,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         Ok(wire::DataChange {

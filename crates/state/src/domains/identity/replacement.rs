@@ -158,6 +158,11 @@ fn check_fit(txn: &Txn<'_>, new: &Device, old_id: Id, name: &str) -> Result<(), 
         let limit = teams::limit_of(txn, txn.actor);
         let name = teams::shown(limit.as_ref(), deployment.teams.as_ref(), deployment.name);
         format!("it has settings of its own in the deployment {name}")
+    } else if let Some(bundle) = saved_data::common_bundle(txn, old_id, new.id) {
+        format!(
+            "it has saved data of its own, which `palyra data rm {bundle} {}` deletes",
+            new.name
+        )
     } else {
         return Ok(());
     };

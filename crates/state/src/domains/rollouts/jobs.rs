@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use palyra_types::names::{BUNDLE_CAPABILITIES, MACHINE_REBOOT, PACKAGES_UPGRADE};
+use palyra_types::names::{BUNDLE_CAPABILITIES, MACHINE_REBOOT, OS_UPGRADE, PACKAGES_UPGRADE};
 
 use super::progress::save;
 use super::{Membership, Report, Reported, ResultAnswer, Rollout, State, Target, TargetState};
@@ -188,7 +188,7 @@ fn is_evidence(it: &Rollout, report: &Complete) -> bool {
     let unchanged: &[u8] = match it.capability.as_str() {
         PACKAGES_UPGRADE => br#"{"upgraded":0,"#,
         MACHINE_REBOOT => br#"{"rebooted":false}"#,
-        name if BUNDLE_CAPABILITIES.contains(&name) => br#""changed":false"#,
+        name if name == OS_UPGRADE || BUNDLE_CAPABILITIES.contains(&name) => br#""changed":false"#,
         _ => b"",
     };
     let is_unchanged = !unchanged.is_empty()

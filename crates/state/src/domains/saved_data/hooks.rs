@@ -15,6 +15,7 @@ pub(crate) const EXTRA: Extra = Extra {
     refusals: REFUSALS,
     audiences: &[
         operators("data.removed", &[]),
+        operators("data.restore_cancelled", &[]),
         operators("data.restore_requested", &["digest"]),
         operators("data.restored", &["digest"]),
         operators("data.scheduled", &[]),

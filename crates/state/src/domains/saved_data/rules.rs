@@ -125,8 +125,18 @@ fn open_restore(txn: &mut Txn<'_>, mut record: Saved, digest: Digest) {
 }
 
 fn request_restore(txn: &mut Txn<'_>, command: &RequestRestore) -> Result<(), Reject> {
-    let record = find(txn, command.device_id, &command.bundle)?;
-    if record.copy(command.digest).is_none() {
+    let mut record = find(txn, command.device_id, &command.bundle)?;
+    if command.cancel {
+        if record.restore.take().is_some() {
+            store(txn, &record);
+            txn.emit(
+                "data.restore_cancelled",
+                command.device_id,
+                [("bundle", record.bundle)],
+            );
+        }
+        return Ok(());
+    } else if record.copy(command.digest).is_none() {
         return Err(no_copy(txn, command.device_id, &command.bundle));
     }
     open_restore(txn, record, command.digest);
@@ -246,13 +256,16 @@ pub(crate) fn check_replacement(txn: &Txn<'_>, old_id: Id, name: &str) -> Result
     Err(Reject::new(Code::SavedDataGuardsMachine, [&name]))
 }
 
-/// Gives the copies of a replaced machine to its successor, in place of its own, and has it restore the newest.
+/// A bundle of which both machines have copies.
+pub(crate) fn common_bundle(r: &dyn Read, old_id: Id, new_id: Id) -> Option<String> {
+    let mut bundles = of_device(r, old_id).into_iter().map(|record| record.bundle);
+    bundles.find(|bundle| saved(r, new_id, bundle).is_some())
+}
+
+/// Gives the copies of a replaced machine to its successor, and has it restore the newest.
 pub(crate) fn hand_over(txn: &mut Txn<'_>, old_id: Id, new_id: Id) {
     for mut record in of_device(txn, old_id) {
         txn.delete(&SAVED_DATA, (old_id, Text(&record.bundle)));
-        if let Some(own) = saved(txn, new_id, &record.bundle) {
-            delete(txn, &own);
-        }
         record.device_id = new_id;
         // An admin may have chosen an older copy for the old machine.
         let chosen = record.restore.map(|restore| restore.digest);

@@ -62,10 +62,11 @@ pub fn command(world: &World, verb: &str, device_id: Id) -> Command {
     let record = saved_data::saved(&world.state, device_id, &bundle).unwrap_or_default();
     match verb {
         "set_schedule" => schedule().into(),
-        "request_restore" => RequestRestore {
+        "request_restore" | "cancel_restore" => RequestRestore {
             device_id,
             bundle,
             digest: record.copies.last().map(|copy| copy.digest).unwrap_or_default(),
+            cancel: verb == "cancel_restore",
         }
         .into(),
         "confirm_restore" => ConfirmRestore {
@@ -91,6 +92,7 @@ fn step(world: &mut World, chance: u8) {
         13 => (operator("root"), command(world, "request_restore", device_id)),
         14 | 15 => (node, command(world, "confirm_restore", device_id)),
         16 => (operator("root"), command(world, "remove_copies", device_id)),
+        17 => (operator("root"), command(world, "cancel_restore", device_id)),
         _ => return,
     };
     world.run(actor, command);
@@ -128,6 +130,7 @@ fn samples(all: &mut Samples) {
         device_id,
         bundle: bundle.clone(),
         digest: restore.digest,
+        cancel: true,
     };
     add_command(all, request.into());
     let confirm = ConfirmRestore {

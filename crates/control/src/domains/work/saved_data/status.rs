@@ -41,9 +41,7 @@ impl State {
         match schedule {
             _ if record.restore.is_some() => State::Restoring,
             None => State::Kept,
-            Some(schedule) if newest.is_some_and(|copy| now <= copy.saved_at + 2 * schedule.every_ms) => {
-                State::Ok
-            }
+            Some(schedule) if is_recent(record, schedule, now) => State::Ok,
             Some(schedule) if now < schedule.since + 2 * limits::ASK_EVERY && newest.is_none() => {
                 State::Waiting
             }
@@ -55,6 +53,11 @@ impl State {
     fn name(self) -> String {
         <&str>::from(self).to_owned()
     }
+}
+
+fn is_recent(record: &Saved, schedule: &Schedule, now: u64) -> bool {
+    let newest = record.copies.first();
+    newest.is_some_and(|copy| now <= copy.saved_at + 2 * schedule.every_ms)
 }
 
 pub(super) fn schedule_info(schedule: &Schedule) -> wire::SaveSchedule {
@@ -85,7 +88,7 @@ pub(crate) fn warning(
         };
         match State::of(&record, Some(&schedule), now) {
             State::Missing => has_bundle(),
-            State::Restoring => !failure(view, *id).is_empty(),
+            State::Restoring => !failure(view, *id).is_empty() || !is_recent(&record, &schedule, now),
             state => state == State::Old,
         }
     });

@@ -210,6 +210,7 @@ install_program() {
 manage() { # manage PROGRAM OPTION...
     program=$1
     shift
+    [ -z "${has_choices:-}" ] || { "$program" manage "$@"; return; }
     [ -z "$owner" ] || set -- "$@" --owner "$owner"
     [ -z "$audience" ] || set -- "$@" --audience "$audience"
     # shellcheck disable=SC2086 # add_offer has checked that these words have no spaces.

@@ -152,6 +152,11 @@ enrol_at_first_boot() {
     if [ ! -e "$data/identity/node.json" ]; then
         key=$(cat "$first_boot/key") || fail "there is no enrolment key yet" "write it to $first_boot/key"
     fi
+    # A new slot shares /etc/palyra with the old one, and the owner may have changed the line's choices since.
+    if [ -e /etc/palyra/runner.toml ] &&
+        { [ ! -e "$first_boot/key" ] || [ -e /var/lib/palyra-runner/.os-upgrade/trial ]; }; then
+        has_choices=yes units=${units:-none}
+    fi
     warn_of_volatile_data
     start_agent "$@"
     # The agent's files must be on the disk before the means of repeating all this are gone.
