@@ -1,6 +1,6 @@
 //! Tests of the `save` entry, and of the file in which saved data travel.
 
-use std::io::{self, Read};
+use std::io;
 
 use palyra_bundle::saved::{Entry, Packer, unpack};
 use palyra_bundle::{Manifest, Scratch};
@@ -109,9 +109,9 @@ fn only_the_whole_copy_opens_and_only_with_its_key() {
     for pieces in [1, 2] {
         read(&copy[..52 + pieces * 65_552], &KEY, &manifest).unwrap_err();
     }
-    proptest!(seeded(32), |(at in 0..copy.len(), bit in 0..8)| {
+    proptest!(seeded(32), |(at in 0..copy.len(), bit in 0..8_u8)| {
         let mut damaged = copy.clone();
-        damaged[at] ^= 1 << bit;
+        damaged[at] ^= 1_u8 << bit;
         prop_assert!(read(&damaged, &KEY, &manifest).is_err());
         prop_assert!(read(&copy[..at], &KEY, &manifest).is_err());
     });

@@ -4,9 +4,9 @@ use palyra_state::identity::ReplaceDevice;
 use palyra_state::{Digest, Id, blobs, saved_data};
 
 use crate::deployments::shops;
-use crate::kit::extras::blobs::{digest, quota};
-use crate::kit::extras::deployments::{change, set};
-use crate::kit::extras::saved_data::{command, schedule, upload};
+use crate::kit::blobs::{digest, quota};
+use crate::kit::deployments::{change, set};
+use crate::kit::saved_data::{command, schedule, upload};
 use crate::kit::{World, operator};
 
 /// Three machines whose deployment saves their data.
