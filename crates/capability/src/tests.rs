@@ -144,8 +144,8 @@ fn keys_that_cannot_take_effect_are_refused() {
         (program, "interruptible = false", "needs `user`"),
         (
             program,
-            "user = 'root'\ninput_files = [{ name = 'a' }]",
-            "cannot have `input_files`",
+            "user = 'root'\noutput_files = [{ name = 'a' }]",
+            "cannot have `output_files`",
         ),
         (
             program,

@@ -238,10 +238,6 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::ports_request_access("ports.request_access")]
 #[bench::ports_cut("ports.cut")]
 #[bench::ports_abandon("ports.abandon")]
-#[bench::data_set_schedule("data.set_schedule")]
-#[bench::data_request_restore("data.request_restore")]
-#[bench::data_confirm_restore("data.confirm_restore")]
-#[bench::data_remove_copies("data.remove_copies")]
 #[bench::deployments_set("deployments.set")]
 #[bench::deployments_pause("deployments.pause")]
 #[bench::deployments_resume("deployments.resume")]
@@ -249,6 +245,10 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::deployments_remove("deployments.remove")]
 #[bench::teams_assign("teams.assign")]
 #[bench::teams_restrict("teams.restrict")]
+#[bench::data_set_schedule("data.set_schedule")]
+#[bench::data_request_restore("data.request_restore")]
+#[bench::data_confirm_restore("data.confirm_restore")]
+#[bench::data_remove_copies("data.remove_copies")]
 fn apply(case: &'static Case) -> Applied {
     let applied = black_box(case).apply();
     assert!(applied.reply.is_ok());

@@ -222,7 +222,7 @@ fn blobs_need_feature_level_5_and_a_known_holder() {
     let mut bytes = Envelope::new(world.id("request"), operator("root"), upload("root", "a", 1)).encode();
     let at = bytes.len() - "root".len() - 2;
     assert_eq!(bytes[at], (2 << 3) | 2, "the holder's kind");
-    bytes[at] = (6 << 3) | 2;
+    bytes[at] = (7 << 3) | 2;
     assert!(decode(&bytes).is_err());
 }
 

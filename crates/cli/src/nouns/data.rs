@@ -1,4 +1,4 @@
-//! `palyra data`: saves the data of a deployment's services on a schedule, and lists, downloads and restores the copies.
+//! `palyra data`: saves the data of a deployment's services, and lists, downloads and restores the copies.
 
 use std::fs::File;
 use std::io;

@@ -170,7 +170,8 @@ pub(super) async fn before_first_start(job: &Job, new: &Manifest) -> Result<Opti
     let failed = |cause| Outcome::failed("restore_failed", format!("nothing was started, because {cause}"));
     if !new.saves_data() {
         return Err(failed(format!(
-            "saved data wait, and no service of {} has `save`; deploy a version that has, or see `palyra data restore`",
+            "saved data wait, and no service of {} has `save`; deploy a version that has it, or run \
+             `palyra data restore BUNDLE NODE --cancel`",
             new.id()
         )));
     }
@@ -191,8 +192,9 @@ impl Download {
         restored.map_err(|cause| palyra_bundle::Error {
             code: code::IO,
             message: format!("the saved data were not restored: {cause}"),
-            next: "an admin chooses another copy with `palyra data restore`, or none with its --cancel"
-                .to_owned(),
+            next:
+                "an admin chooses another copy with `palyra data restore BUNDLE NODE`, or none with --cancel"
+                    .to_owned(),
         })
     }
 }

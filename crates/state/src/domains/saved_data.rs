@@ -1,8 +1,8 @@
 //! Saved data: the [`Schedule`] on which a deployment's machines upload encrypted copies of a bundle's data, and each
 //! machine's [`Saved`] copies. A copy is a blob of [`Holder::Saved`](crate::blobs::Holder::Saved).
 //!
-//! A replacement takes over the copies, with an open [`Restore`] of the newest one. Copies outlive their schedule, their
-//! deployment and their machine, until an admin removes them or purges the device.
+//! A replacement takes over the copies, with an open [`Restore`] of the newest one. Copies outlive their schedule,
+//! their deployment and their machine, until an admin removes them or purges the device.
 //!
 //! Invariants: a machine with an open restore can upload nothing, so empty data never displace a copy that it needs; a
 //! copy is deleted for its age only in the entry that stores a newer one; the copies take at most half of the quota.

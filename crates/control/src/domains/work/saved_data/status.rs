@@ -112,7 +112,7 @@ fn cause(view: &dyn Read, record: &Saved, state: State) -> String {
     let id = record.device_id;
     let reported = failure(view, id);
     if trusted_name(view, id).is_none() {
-        "the machine is revoked; `palyra node replace` gives its copies to another".to_owned()
+        "the machine is revoked; `palyra node replace OLD NEW` gives its copies to another".to_owned()
     } else if reported.contains(&format!("{}: ", record.bundle)) {
         reported
     } else if state != State::Ok && nodes::node(view, id).is_none_or(|node| node.session.is_none()) {
