@@ -138,13 +138,8 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     prepare_user(user, &config, &settings, offered.files.as_deref())?;
     let owner = fs::metadata(data.dir()).map_err(|error| Error::io("read", data.dir(), &error))?;
     let is_converted = account(user).is_ok_and(|it| it.uid.as_raw() != owner.uid());
-    if is_converted && palyra_runner::os::is_open() {
-        // The agent of the other slot could no longer read its identity.
-        let why = format!("the user {user} has another id than in the slot that this machine may go back to");
-        return Err(refusal(
-            why,
-            format!("give {user} the id {} in the image", owner.uid()),
-        ));
+    if is_converted {
+        check_no_os_trial(user, owner.uid())?;
     }
     let switch = async |files: &[Change], owner: &str, enables_socket: bool| {
         files
@@ -193,6 +188,18 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
         kept_choices,
         agent,
     })
+}
+
+/// Refuses a new owner for the data during an upgrade, because the other slot's agent could not read its identity.
+fn check_no_os_trial(user: &str, present_id: u32) -> Result<()> {
+    if !palyra_runner::os::is_open() {
+        return Ok(());
+    }
+    let why = format!("the user {user} has another id than in the slot that this machine may go back to");
+    Err(refusal(
+        why,
+        format!("give {user} the id {present_id} in the image"),
+    ))
 }
 
 /// Whether the entry's rights are those of the agent's user.

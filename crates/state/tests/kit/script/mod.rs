@@ -254,6 +254,12 @@ fn identity_command(args: &mut Args<'_>, name: &str) -> Command {
             force: args.text("force") == "yes",
         }
         .into(),
+        _ => certificate_command(args, name),
+    }
+}
+
+fn certificate_command(args: &mut Args<'_>, name: &str) -> Command {
+    match name {
         "identity.renew_certificate" => identity::RenewCertificate {
             device_id: args.id("device"),
             certificate: args.certificate(),
