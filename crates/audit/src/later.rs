@@ -248,6 +248,16 @@ fn meaning(row: &Row) -> Meaning {
     })
 }
 
+fn meaning_for_saved_data(verb: &str) -> Meaning {
+    Meaning::NeedsReview(match verb {
+        "restore_requested" => return Meaning::Harmless,
+        "restored" | "restore_cancelled" => "cancel the restores that wait again; see `palyra data ls`",
+        "removed" => "delete these copies again: palyra data rm BUNDLE NODE",
+        "scheduled" | "unscheduled" => "set these schedules for saving data again",
+        _ => UNKNOWN_ACTION,
+    })
+}
+
 /// The meaning of an action that cannot be repeated from its row.
 fn meaning_of_other(action: &str) -> Meaning {
     Meaning::NeedsReview(match action.split_once('.').unwrap_or((action, "")) {
@@ -256,7 +266,7 @@ fn meaning_of_other(action: &str) -> Meaning {
         ("access", "transferred") => {
             "these records have their former owners, and stop if those are removed again"
         }
-        ("access", "pipeline_signed_in") => return Meaning::Harmless,
+        ("access", "pipeline_signed_in") | ("secret", "delivered") => return Meaning::Harmless,
         ("access", "role_changed") => "end their sessions and tokens, so that they sign in again",
         ("access", "limit_set" | "limit_removed") => "set the present limits of these operators",
         ("node", "labelled" | "joined_team" | "left_team") => {
@@ -280,7 +290,6 @@ fn meaning_of_other(action: &str) -> Meaning {
         }
         ("pairing", "rejected") => "reject these requests again, if they are pending: palyra pairing ls",
         ("identity", "clone_suspected") => "revoke these devices, unless the suspicion was cleared",
-        ("secret", "delivered") => return Meaning::Harmless,
         ("secret", _) => "set the present values, and remove or destroy the same secrets: palyra secret ls",
         ("policy", "set" | "removed")
         | ("approval" | "identity", "policy_changed")
@@ -306,6 +315,7 @@ fn meaning_of_other(action: &str) -> Meaning {
         | ("receiver", "secret_rotated")
         | ("deployment", "removed")
         | ("budget" | "project" | "provider", _) => "set the present definitions, or apply your files",
+        ("data", verb) => return meaning_for_saved_data(verb),
         ("memory", "forgotten" | "cleared") => "forget these items again",
         ("blob", "removed" | "purged") => "remove these blobs again, before you copy any back",
         ("access", "admin_recovered" | "operator_added" | "operator_forgotten" | "operator_restored")

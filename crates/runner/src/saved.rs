@@ -247,7 +247,7 @@ impl Write for Limited {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.written + bytes.len() as u64 > self.max_bytes {
             return Err(io::Error::other(format!(
-                "the copy is larger than {} bytes; raise it with `palyra data save DEPLOYMENT --max-size SIZE`",
+                "the copy is larger than {} bytes; raise it with `palyra data save DEPLOYMENT --max-size 1GB`",
                 self.max_bytes
             )));
         }
