@@ -114,10 +114,41 @@ impl Manifest {
     }
 }
 
+/// What a copy records about a file or a directory, besides its path and content.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Attributes {
+    /// The owner's id inside a container; 0 for another service.
+    pub user: u16,
+    /// The group's id, likewise.
+    pub group: u16,
+    /// The permissions. [`unpack`] gives the owner all that it needs, and clears a file's bits for execution.
+    pub mode: u32,
+    /// When it was last changed, in seconds after 1970.
+    pub modified: u64,
+}
+
+impl Attributes {
+    fn of(header: &Header) -> Attributes {
+        let id = |number: io::Result<u64>| number.ok().and_then(|id| id.try_into().ok()).unwrap_or(0);
+        let allowed = if header.entry_type().is_dir() {
+            0o777
+        } else {
+            0o666
+        };
+        Attributes {
+            user: id(header.uid()),
+            group: id(header.gid()),
+            mode: (header.mode().unwrap_or(0) | 0o700) & allowed,
+            modified: header.mtime().unwrap_or(0),
+        }
+    }
+}
+
 /// Writes a copy.
 pub struct Packer<W: Write> {
     archive: tar::Builder<GzEncoder<Encryptor<W>>>,
     entries: usize,
+    bytes: u64,
 }
 
 impl<W: Write> Packer<W> {
@@ -130,6 +161,7 @@ impl<W: Write> Packer<W> {
         Ok(Packer {
             archive: tar::Builder::new(compressed),
             entries: 0,
+            bytes: 0,
         })
     }
 
@@ -137,36 +169,47 @@ impl<W: Write> Packer<W> {
     ///
     /// # Errors
     /// Writing fails, or the copy has [`ENTRIES_MAX`] entries.
-    pub fn directory(&mut self, path: &str) -> io::Result<()> {
-        let mut header = self.header(EntryType::Directory, 0o700)?;
+    pub fn directory(&mut self, path: &str, attributes: Attributes) -> io::Result<()> {
+        let mut header = self.header(EntryType::Directory, attributes)?;
         self.archive.append_data(&mut header, path, io::empty())
     }
 
-    /// Adds a file that was last changed `modified` seconds after 1970.
+    /// Adds a file.
     ///
     /// # Errors
     /// As for [`Packer::directory`], or the file does not have `size` bytes.
-    pub fn file(&mut self, path: &str, size: u64, modified: u64, content: &mut dyn Read) -> io::Result<()> {
-        let mut header = self.header(EntryType::Regular, 0o600)?;
+    pub fn file(
+        &mut self,
+        path: &str,
+        size: u64,
+        attributes: Attributes,
+        content: &mut dyn Read,
+    ) -> io::Result<()> {
+        let mut header = self.header(EntryType::Regular, attributes)?;
         header.set_size(size);
-        header.set_mtime(modified);
         let mut stated = content.take(size);
         self.archive.append_data(&mut header, path, &mut stated)?;
         if stated.limit() > 0 || content.read(&mut [0])? > 0 {
             return Err(io::Error::other("a file has changed while it was read"));
         }
+        self.bytes += size;
         Ok(())
     }
 
-    fn header(&mut self, kind: EntryType, mode: u32) -> io::Result<Header> {
+    /// The size of the files so far.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn header(&mut self, kind: EntryType, attributes: Attributes) -> io::Result<Header> {
         self.entries = count_entry(self.entries)?;
         let mut header = Header::new_gnu();
         header.set_entry_type(kind);
-        header.set_mode(mode);
+        header.set_mode(attributes.mode);
         header.set_size(0);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(0);
+        header.set_uid(attributes.user.into());
+        header.set_gid(attributes.group.into());
+        header.set_mtime(attributes.modified);
         Ok(header)
     }
 
@@ -198,8 +241,8 @@ pub struct Entry<'a> {
     pub content: Option<&'a mut dyn Read>,
     /// The size of a file.
     pub size: u64,
-    /// When it was last changed, in seconds after 1970.
-    pub modified: u64,
+    /// Its owner, permissions and time.
+    pub attributes: Attributes,
 }
 
 /// Passes each entry of a copy to `store`. The entries can be trusted only once this has succeeded.
@@ -241,7 +284,7 @@ pub fn unpack(
             service,
             names,
             size: entry.size(),
-            modified: entry.header().mtime().unwrap_or(0),
+            attributes: Attributes::of(entry.header()),
             content: kind.is_file().then_some(&mut entry),
         })?;
     }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use palyra_bundle::saved::{Entry, Packer, unpack};
+use palyra_bundle::saved::{Attributes, Entry, Packer, unpack};
 use palyra_bundle::{Manifest, Scratch};
 use proptest::prelude::*;
 
@@ -27,7 +27,7 @@ fn pack(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut packer = Packer::new(Vec::new(), &KEY).unwrap();
     for (path, content) in files {
         packer
-            .file(path, content.len() as u64, 5, &mut &**content)
+            .file(path, content.len() as u64, Attributes::default(), &mut &**content)
             .unwrap();
     }
     packer.finish().unwrap()
@@ -90,7 +90,9 @@ fn copy_with_a_path_that_the_manifest_does_not_name_is_refused() {
 fn file_that_changes_its_size_fails_the_copy() {
     for size in [2, 4] {
         let mut packer = Packer::new(Vec::new(), &KEY).unwrap();
-        packer.file("db/sales.db", size, 0, &mut &b"abc"[..]).unwrap_err();
+        packer
+            .file("db/sales.db", size, Attributes::default(), &mut &b"abc"[..])
+            .unwrap_err();
     }
 }
 
@@ -115,4 +117,25 @@ fn only_the_whole_copy_opens_and_only_with_its_key() {
         prop_assert!(read(&damaged, &KEY, &manifest).is_err());
         prop_assert!(read(&copy[..at], &KEY, &manifest).is_err());
     });
+}
+
+#[test]
+fn owners_survive_but_no_file_can_be_executed() {
+    let saved = Attributes {
+        user: 999,
+        group: 70,
+        mode: 0o6_575,
+        modified: 5,
+    };
+    let mut packer = Packer::new(Vec::new(), &KEY).unwrap();
+    packer.directory("db/receipts", saved).unwrap();
+    packer.file("db/sales.db", 0, saved, &mut io::empty()).unwrap();
+    let copy = packer.finish().unwrap();
+    let mut found = Vec::new();
+    unpack(&copy[..], &KEY, &manifest(), &mut |entry: Entry<'_>| {
+        found.push(entry.attributes);
+        Ok(())
+    })
+    .unwrap();
+    assert_eq!(found, [0o775, 0o664].map(|mode| Attributes { mode, ..saved }));
 }

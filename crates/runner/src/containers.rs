@@ -260,6 +260,12 @@ pub(super) fn first_id(label: &str) -> Result<u32, String> {
     Err(format!("{} has no range of user ids left", dir.display()))
 }
 
+/// The id that a user or group of the machine has inside its container; 0 if it is not a container's.
+pub(super) fn inner_id(id: u32) -> u16 {
+    let inner = id.checked_sub(FIRST_ID).map(|above| above % IDS_EACH);
+    inner.and_then(|inner| inner.try_into().ok()).unwrap_or(0)
+}
+
 /// Names a container of `copy` that could not start as it is.
 pub(super) fn difference(copy: &Installed, manifest: &Manifest) -> Option<String> {
     manifest.containers().find_map(|service| {

@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::OFlag;
-use palyra_bundle::saved::{Method, Packer, Save, components};
+use palyra_bundle::saved::{Attributes, Method, Packer, Save, components};
 use palyra_bundle::{Installed, Manifest, Service};
 use palyra_host::files::{self, Folder};
 use palyra_host::systemd::call;
 
 use crate::services::{DIRECTORY, Postponement, instance, label, unit};
 use crate::steps::{self, Refusal};
-use crate::{SOCKET, SaveData, Settings, data, import, saved_file, store, units};
+use crate::{SOCKET, SaveData, Settings, containers, data, import, saved_file, store, units};
 
 /// How long a service may take to release its lock again, after the agent has found it free.
 const LOCK_WAIT: Duration = Duration::from_secs(10);
@@ -70,27 +70,23 @@ fn write_copy(
         let label = label(&copy.name, &service.name);
         let output = Path::new("/var/cache/private").join(DIRECTORY).join(&label);
         data::remove(&output).map_err(unwritable)?;
+        let bytes_before = packer.bytes();
         let packed = units::run_save_command(settings, copy, manifest, service)
-            .and_then(|()| check_written(service, &output))
             .and_then(|()| pack(&mut packer, service, save, &output));
         let _ = data::remove(&output);
         packed?;
+        // A command that only seems to succeed must not displace the good copies with empty ones.
+        if packer.bytes() == bytes_before {
+            let name = &service.name;
+            return Err(format!(
+                "`save.command` of the service {name} has written nothing to $PALYRA_SAVE_DIR"
+            ));
+        }
     }
     if !in_place.is_empty() {
         pack_in_place(&mut packer, &copy.name, &in_place)?;
     }
     packer.finish().map(drop).map_err(unwritable)
-}
-
-/// Keeps a command that only seems to succeed from displacing the good copies with empty ones.
-fn check_written(service: &Service, output: &Path) -> Result<(), String> {
-    if fs::read_dir(output).is_ok_and(|mut entries| entries.next().is_some()) {
-        return Ok(());
-    }
-    Err(format!(
-        "`save.command` of the service {} has written nothing to $PALYRA_SAVE_DIR",
-        service.name
-    ))
 }
 
 /// Reads the state directories at one moment, while no application works on them.
@@ -143,10 +139,59 @@ fn while_stopped(all: &[String], work: impl FnOnce() -> Result<(), String>) -> R
         !matches!(state.as_deref(), Ok("inactive" | "failed"))
     };
     let started = Vec::from_iter(all.iter().map(String::as_str).filter(is_started));
+    if started.is_empty() {
+        return work();
+    }
+    let _restarter = Restarter::start(&started)?;
     let done = units::systemctl("stop", &started).and_then(|_| work());
     // Whether a service works again is for the agent to judge.
     drop(units::systemctl("start", &started));
     done
+}
+
+/// A transient unit that starts services if this process is killed. It waits for a lock that this process holds.
+struct Restarter {
+    unit: String,
+    path: String,
+    _lock: File,
+}
+
+impl Restarter {
+    fn start(services: &[&str]) -> Result<Restarter, String> {
+        let unit = format!("palyra-restart-{}", std::process::id());
+        let path = format!("/run/{unit}.lock");
+        let opened = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&path);
+        let locked = opened.and_then(|file| file.lock().map(|()| file));
+        let lock = locked.map_err(|error| format!("{path}: {error}"))?;
+        let command = [
+            "--collect",
+            "--unit",
+            &unit,
+            "flock",
+            &path,
+            "systemctl",
+            "start",
+            "--",
+        ];
+        call("systemd-run", &[&command, services].concat()).map_err(|error| error.message)?;
+        Ok(Restarter {
+            unit,
+            path,
+            _lock: lock,
+        })
+    }
+}
+
+impl Drop for Restarter {
+    fn drop(&mut self) {
+        drop(units::systemctl("stop", &[&self.unit]));
+        let _ = fs::remove_file(&self.path);
+    }
 }
 
 fn pack(packer: &mut Packer<Limited>, service: &Service, save: &Save, dir: &Path) -> Result<(), String> {
@@ -188,11 +233,19 @@ fn inside(dir: &File) -> PathBuf {
     format!("/proc/self/fd/{}", dir.as_raw_fd()).into()
 }
 
+fn attributes_of(metadata: &fs::Metadata) -> Attributes {
+    Attributes {
+        user: containers::inner_id(metadata.uid()),
+        group: containers::inner_id(metadata.gid()),
+        mode: metadata.mode() & 0o777,
+        modified: u64::try_from(metadata.mtime()).unwrap_or(0),
+    }
+}
+
 fn add(packer: &mut Packer<Limited>, mut found: &File, path: &str) -> io::Result<()> {
     let metadata = found.metadata()?;
     if metadata.is_file() {
-        let modified = u64::try_from(metadata.mtime()).unwrap_or(0);
-        return packer.file(path, metadata.len(), modified, &mut found);
+        return packer.file(path, metadata.len(), attributes_of(&metadata), &mut found);
     } else if !metadata.is_dir() {
         return Err(io::Error::other("only files and directories can be saved"));
     } else if path.matches('/').count() >= DEPTH_MAX {
@@ -200,7 +253,7 @@ fn add(packer: &mut Packer<Limited>, mut found: &File, path: &str) -> io::Result
             "it has more than {DEPTH_MAX} levels of directories"
         )));
     }
-    packer.directory(path)?;
+    packer.directory(path, attributes_of(&metadata))?;
     for entry in fs::read_dir(inside(found))? {
         let entry = entry?;
         let kind = entry.file_type()?;

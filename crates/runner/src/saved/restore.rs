@@ -10,22 +10,23 @@
 //! Invariants: nothing is replaced before the whole copy has been checked and synced; only directories and files that
 //! cannot be executed are written, and only where the signed manifest names them.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use palyra_bundle::Manifest;
 use palyra_bundle::life::switch::DataCopy;
-use palyra_bundle::saved::{self, Entry};
+use palyra_bundle::saved::{self, Attributes, Entry};
 use palyra_host::files::{self, Folder, Mode};
 
 use super::{MARGIN, while_stopped};
 use crate::services::label;
 use crate::steps::{self, Refusal};
-use crate::{RestoreData, Settings, data, import, store, units};
+use crate::{RestoreData, Settings, containers, data, import, store, units};
 
 const ID: &str = ".id";
 
@@ -79,7 +80,15 @@ fn unpack(
 ) -> io::Result<()> {
     let name = &request.bundle;
     prepare(name, unpacked)?;
-    let mut store_entry = |entry: Entry<'_>| write(name, unpacked, entry);
+    let mut first_ids = BTreeMap::new();
+    for service in manifest.containers() {
+        let first_id = containers::first_id(&label(name, &service.name)).map_err(io::Error::other)?;
+        first_ids.insert(service.name.as_str(), first_id);
+    }
+    let mut store_entry = |entry: Entry<'_>| {
+        let top = unpacked.join(label(name, entry.service));
+        write(&top, first_ids.get(entry.service).copied(), entry)
+    };
     saved::unpack(from.take(request.size), &request.key, manifest, &mut store_entry)?;
     nix::unistd::syncfs(File::open(unpacked)?)?;
     for label in labels_in(unpacked)? {
@@ -100,18 +109,39 @@ fn prepare(bundle: &str, unpacked: &Path) -> io::Result<()> {
     files::make_dir(unpacked, 0o700, Folder::Any)
 }
 
-/// Everything belongs to root. The start of a service makes its user the owner.
-fn write(bundle: &str, unpacked: &Path, entry: Entry<'_>) -> io::Result<()> {
-    let path = unpacked
-        .join(label(bundle, entry.service))
-        .join(PathBuf::from_iter(entry.names));
-    data::check_free(unpacked, entry.size.saturating_add(MARGIN))?;
-    let mut directories = DirBuilder::new();
-    directories.recursive(true).mode(0o700);
-    let Some(content) = entry.content else {
-        return directories.create(&path);
+/// The data of a container get their owners and permissions back, because it may have several users. It has the ids
+/// from `first_id` on. Other data belong to root, until the start of their service makes its user the owner.
+fn write(top: &Path, first_id: Option<u32>, entry: Entry<'_>) -> io::Result<()> {
+    let Attributes {
+        user,
+        group,
+        mode,
+        modified,
+    } = entry.attributes;
+    let hand_over = |path: &Path, mode: u32| {
+        let Some(first_id) = first_id else { return Ok(()) };
+        chown(
+            path,
+            Some(first_id + u32::from(user)),
+            Some(first_id + u32::from(group)),
+        )?;
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))
     };
-    directories.create(files::folder_of(&path))?;
+    let make_dir = |path: &Path| DirBuilder::new().mode(0o700).create(path);
+    data::check_free(files::folder_of(top), entry.size.saturating_add(MARGIN))?;
+    let mut path = top.to_owned();
+    for name in entry.names {
+        // The copy lacks the directories above the saved paths, so they get the owner of their first entry.
+        if !path.exists() {
+            make_dir(&path)?;
+            hand_over(&path, 0o755)?;
+        }
+        path.push(name);
+    }
+    let Some(content) = entry.content else {
+        make_dir(&path)?;
+        return hand_over(&path, mode);
+    };
     let mut file = File::options()
         .write(true)
         .create_new(true)
@@ -120,8 +150,9 @@ fn write(bundle: &str, unpacked: &Path, entry: Entry<'_>) -> io::Result<()> {
     if io::copy(content, &mut file)? != entry.size {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    let modified = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(entry.modified));
-    file.set_modified(modified.unwrap_or(SystemTime::UNIX_EPOCH))
+    let modified = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(modified));
+    file.set_modified(modified.unwrap_or(SystemTime::UNIX_EPOCH))?;
+    hand_over(&path, mode)
 }
 
 fn labels_in(unpacked: &Path) -> io::Result<Vec<OsString>> {
