@@ -218,7 +218,7 @@ async fn restore(global: &Global, client: &Client, which: Chosen, cancel: bool, 
             ),
             (
                 "cancelled",
-                format!("no restore of {bundle} waits for {node}; one that has begun may still end"),
+                format!("{node} will not restore {bundle}, unless it has begun already"),
             ),
         )
     } else {

@@ -248,10 +248,15 @@ async fn tend(context: &Context, bundle: &str, attempts: &mut Attempts) -> Optio
     } else if let Some((_, retry_at)) = attempts.failure.as_ref().filter(|(_, at)| *at > Instant::now()) {
         return Some(*retry_at);
     }
-    // An attempt may stop a service, so a lasting fault must not repeat that much more often than the schedule would.
+    // An attempt may stop a service, so a lasting fault must not repeat that more often than the schedule would.
+    let pause = if attempts.failure.is_some() {
+        every
+    } else {
+        every / 4
+    };
     let (done, backoff) = match order.restore {
         Some(pending) => (restore(context, bundle, pending).await, Duration::from_secs(60)),
-        None => (save(context, bundle, &order).await, every / 4),
+        None => (save(context, bundle, &order).await, pause),
     };
     attempts.failure = done.err().map(|cause| {
         tracing::warn!("the saved data of {bundle}: {cause}");
