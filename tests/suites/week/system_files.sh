@@ -126,8 +126,8 @@ lost_cluster() {
     await 60 "the trial" on till-1 'test -e /etc/chrony/conf.d/more.conf'
     on till-1 'ip route save >/run/routes; ip route flush all'
     await 90 "the undo" on till-1 '! test -e /etc/chrony/conf.d/more.conf'
-    await 90 "the last attempt" says 'base.*is working' \
-        on till-1 'journalctl -u palyra-node | sed -n "/could not be checked/,\$p"'
+    # The agent keeps dialling after the undo, and would blame the bundle if the network returned before the job's end.
+    await 90 "the end of the job" on till-1 'grep -q could_not_check /var/lib/palyra-node/ledger/ledger.log'
     on till-1 'ip route restore </run/routes'
     fails 12 '' palyra rollout get outage --wait
     says 'could not be checked' palyra rollout results outage
