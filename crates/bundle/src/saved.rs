@@ -114,7 +114,7 @@ impl Manifest {
     }
 }
 
-/// What a copy records about a file or a directory, besides its path and content.
+/// The owner, permissions and time of a file or a directory in a copy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Attributes {
     /// The owner's id inside a container; 0 for another service.

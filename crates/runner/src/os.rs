@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::STORE;
 
-/// What the agent asks of the runner about an upgrade. Only a job of `os.upgrade` can begin one.
+/// The agent's request to the runner about an upgrade. Only a job of `os.upgrade` can begin one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {

@@ -34,7 +34,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(2);
 /// The longest pause on a metered link.
 const METERED_PAUSE: Duration = Duration::from_secs(3_600);
 
-/// What the task that saves shares with the rest of the agent.
+/// The state that the saving task shares with the rest of the agent.
 #[derive(Default)]
 pub(crate) struct Saver {
     /// The present session's connection, and the node's id.
@@ -56,7 +56,7 @@ impl Drop for Download {
     }
 }
 
-/// What the task remembers of one bundle.
+/// The saving task's state for one bundle.
 #[derive(Default)]
 struct Attempts {
     /// The cause of the last failure, and the time before which it is not tried again.
