@@ -62,6 +62,7 @@ check full    sim-keys          simulation 1..20 --workload key
 check full    sim-notify        simulation 1..10 --workload notify
 check full    sim-archive       simulation 1..20 --workload archive
 check full    sim-spares        simulation 1..20 --workload spare
+check full    sim-replacements  simulation 1..20 --workload replacement
 check full    bundle-mutants    bundle_mutants
 check full    quick-mutants     jepsen mutants --level sim --only $quick_mutants
 check full    budgets           budgets

@@ -19,7 +19,7 @@
 
 mod host;
 mod machine;
-mod operators;
+pub(crate) mod operators;
 mod quiet;
 
 use std::cell::{Cell, RefCell};

@@ -192,6 +192,7 @@ pub(crate) fn names(workload: Workload) -> Vec<&'static str> {
         Workload::Schedule => return palyra_jepsen_check::schedule::CHECKS.to_vec(),
         Workload::Archive => return crate::archive::CHECKS.to_vec(),
         Workload::Spare => return crate::spares::CHECKS.to_vec(),
+        Workload::Replacement => return crate::replacement::CHECKS.to_vec(),
         Workload::Key => return crate::keys::CHECKS.to_vec(),
         Workload::Notify => return crate::notify::CHECKS.to_vec(),
         Workload::Deployment => return crate::deployments::CHECKS.to_vec(),

@@ -49,6 +49,8 @@ pub(crate) enum Workload {
     Archive,
     /// Spares replace voters that stay down; the voters return, and leaders and spares die meanwhile
     Spare,
+    /// Admins race to replace machines, which upload their data meanwhile; the successors restore those
+    Replacement,
     /// A mix of workloads, chosen by the seed
     #[default]
     Mix,
@@ -92,6 +94,8 @@ pub(crate) struct Load {
     pub(crate) archive: bool,
     /// Whether the cluster has spares, which replace dead voters within seconds.
     pub(crate) spares: bool,
+    /// Whether admins replace machines that have saved data.
+    pub(crate) replacements: bool,
 }
 
 impl Load {
@@ -217,6 +221,10 @@ impl Workload {
                 ..calm
             },
             Workload::Spare => Load { spares: true, ..calm },
+            Workload::Replacement => Load {
+                replacements: true,
+                ..calm
+            },
             Workload::Mix => mix(),
         }
     }
@@ -284,6 +292,7 @@ fn mix() -> Load {
         notify: false,
         archive: false,
         spares: false,
+        replacements: false,
     }
 }
 
@@ -314,6 +323,7 @@ mod tests {
                 Workload::Schedule => assert!(load.schedules && load.nodes > 0),
                 Workload::Archive => assert!(load.archive),
                 Workload::Spare => assert!(load.spares),
+                Workload::Replacement => assert!(load.replacements),
                 Workload::Key => assert!(load.keys),
                 Workload::Notify => assert!(load.notify && load.nodes > 0),
                 Workload::Task => assert!(load.tasks && load.nodes > 0),

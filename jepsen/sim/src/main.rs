@@ -43,6 +43,7 @@ mod reach;
 mod readers;
 mod receivers;
 mod recorder;
+mod replacement;
 mod revocation;
 mod rollouts;
 mod routines;

@@ -71,6 +71,7 @@ fn by_load(workload: Workload) -> &'static [&'static [&'static str]] {
         Workload::Deployment => &[DEPLOYMENTS],
         Workload::Archive => &[ARCHIVE],
         Workload::Spare => &[SPARES],
+        Workload::Replacement => &[&["replacement-after-last-copy", "replacement-without-last-copy"]],
         Workload::Watch => &[WATCH],
         Workload::Mix => &[PAIRING, REVOCATION, LEASES, DISPATCHES, WATCH],
     }
@@ -238,6 +239,7 @@ impl Reached {
                 | Workload::Deployment
                 | Workload::Archive
                 | Workload::Spare
+                | Workload::Replacement
         );
         let needed = if seeds >= MANY_SEEDS && has_clients {
             NEEDED

@@ -65,6 +65,8 @@ pub(crate) async fn whole(world: &'static World, setup: Setup, workload: Workloa
             crate::deployments::live(&cluster, &devices.nodes).await;
         } else if cluster.load.keys {
             crate::keys::live(&cluster).await;
+        } else if cluster.load.replacements {
+            crate::replacement::live(&cluster).await;
         } else if cluster.load.notify {
             crate::notify::live(&cluster, devices.nodes[0]).await;
         } else if cluster.load.archive {

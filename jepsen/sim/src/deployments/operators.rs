@@ -18,7 +18,7 @@ use palyra_state::{Actor, Digest, limits};
 
 use super::host::catalog::VERSIONS;
 use super::{Fleet, NAME, sleep};
-use crate::cluster::Phase;
+use crate::cluster::{Cluster, Phase};
 use crate::history::{Asked, Deed, Outcome};
 use crate::keys::decided;
 use crate::{chance, commands};
@@ -33,8 +33,8 @@ fn map(name: &str, value: impl ToString) -> BTreeMap<String, String> {
 }
 
 /// Repeats a call at any replica until it has an outcome. Returns `None` if it is refused, or never answered.
-async fn ask<T, F>(
-    fleet: &Fleet,
+pub(crate) async fn ask<T, F>(
+    cluster: &Cluster,
     what: &'static str,
     call: impl Fn(Control, Caller) -> F + Clone + Send + 'static,
 ) -> Option<T>
@@ -42,7 +42,6 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, Error>> + Send + 'static,
 {
-    let cluster = &fleet.cluster;
     for _ in 0..200 {
         let (at, invoked) = (cluster.any_member(), cluster.history.borrow_mut().tick());
         let (peer, call) = (commands::operator_peer(&cluster.papers), call.clone());
@@ -176,7 +175,7 @@ async fn rotate(fleet: &Fleet, site: &str, version: u64) {
         }),
         ..Default::default()
     };
-    let set = ask(fleet, "rotate", move |control, caller| {
+    let set = ask(&fleet.cluster, "rotate", move |control, caller| {
         let request = request.clone();
         async move { control.set_secret(&caller, request).await }
     });
@@ -238,7 +237,7 @@ async fn set(fleet: &Fleet, name: &str, selector: &str, version: u64) {
         spec: Some(spec),
         ..Default::default()
     };
-    ask(fleet, "set", move |control, caller| {
+    ask(&fleet.cluster, "set", move |control, caller| {
         let request = request.clone();
         async move { control.set_deployment(&caller, request).await }
     })
@@ -252,7 +251,7 @@ pub(super) async fn change(fleet: &Fleet, what: &'static str) {
         name: if what == "remove" { RIVAL } else { NAME }.to_owned(),
         ..Default::default()
     };
-    ask(fleet, what, move |control, caller| {
+    ask(&fleet.cluster, what, move |control, caller| {
         let request = request.clone();
         async move {
             match what {
@@ -301,7 +300,7 @@ pub(super) async fn deploy(fleet: Rc<Fleet>) {
 
 /// Reads the deployment with all its nodes.
 pub(super) async fn status(fleet: &Fleet) -> Option<wire::GetDeploymentResponse> {
-    ask(fleet, "get", |control, caller| async move {
+    ask(&fleet.cluster, "get", |control, caller| async move {
         let request = wire::GetDeploymentRequest {
             name: NAME.to_owned(),
             all_nodes: true,

@@ -197,7 +197,9 @@ fn take_over(txn: &mut Txn<'_>, command: &ReplaceDevice, mut new: Device, name: 
     nodes::set_labels(txn, &mut new, after.labels, &command.reason);
     set_name(txn, &mut new, name);
     teams::move_device(txn, new, &after.team, &command.reason);
-    saved_data::hand_over(txn, old_id, new_id);
+    if !palyra_fault::planted("copies-left-behind") {
+        saved_data::hand_over(txn, old_id, new_id);
+    }
     extras::on_device_replaced(txn, old_id, new_id);
     // A queued run may require the new labels, or have a permit for the new name.
     runs::fill(txn, new_id);

@@ -171,7 +171,7 @@ pub(crate) fn check_upload(
     let Some(schedule) = schedule_for(r, device_id, bundle) else {
         return refuse("no deployment with a schedule selects the machine");
     };
-    if record.restore.is_some() {
+    if record.restore.is_some() && !palyra_fault::planted("upload-before-restore") {
         return refuse("the machine must restore a copy first");
     } else if size > schedule.max_bytes {
         return refuse(&format!(

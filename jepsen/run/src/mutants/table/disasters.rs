@@ -1,4 +1,4 @@
-//! The mutants of the log archive and of spares. They need simulator workloads that `mix` does not include.
+//! The mutants of the log archive, spares and replaced machines. They need workloads that `mix` does not include.
 
 use super::{Mutant, Named, sim};
 
@@ -6,6 +6,13 @@ const fn archive(named: Named, breaks: &'static str) -> Mutant {
     Mutant {
         options: &["--workload", "archive"],
         ..sim(named, breaks, ("archive", "none"), &["archive.endings-kept"])
+    }
+}
+
+const fn replacement(named: Named, breaks: &'static str, checks: &'static [&'static str]) -> Mutant {
+    Mutant {
+        options: &["--workload", "replacement"],
+        ..sim(named, breaks, ("replacement", "none"), checks)
     }
 }
 
@@ -27,4 +34,18 @@ pub(super) const DISASTERS: &[Mutant] = &[
             &["spare.voters-kept"],
         )
     },
+    replacement(
+        ("A4", "upload-before-restore"),
+        "A replacement may save its empty data before it has restored",
+        &["replacement.data-kept"],
+    ),
+    replacement(
+        ("A5", "copies-left-behind"),
+        "A replacement does not get the saved data",
+        &[
+            "replacement.atomic",
+            "replacement.data-kept",
+            "replica.invariants",
+        ],
+    ),
 ];
