@@ -169,7 +169,8 @@ fn replaced(root: &Path, label: &OsStr) -> PathBuf {
 fn swap(unpacked: &Path) -> io::Result<()> {
     let root = files::folder_of(unpacked);
     for label in labels_in(unpacked)? {
-        let (live, replaced) = (root.join(&label), replaced(root, &label));
+        let live = root.join(&label);
+        let replaced = replaced(root, &label);
         if replaced.exists() {
             // The data were set aside before an interruption, and the service has started without any since.
             data::remove(&live)?;
