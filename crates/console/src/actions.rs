@@ -178,14 +178,8 @@ impl Action {
                 request = pairs.fold(request.without(&[name]), |request, pair| request.and(name, pair));
             }
         }
-        if self.damage == Damage::Lasting
-            && given.get("confirm") != self.target.find(visit, self, given).await?.to_type
-        {
-            return Err(refusal(
-                "invalid",
-                "the name that you typed does not match",
-                "nothing was changed",
-            ));
+        if self.damage == Damage::Lasting {
+            self.check_confirmation(given, &self.target.find(visit, self, given).await?.to_type)?;
         }
         if matches!(self.target, Target::Capability) && !input::is_raw(given, given.get("payload")) {
             let parameters =
@@ -199,6 +193,24 @@ impl Action {
         let answer = visit.calls.call(self.call, request).await?;
         let outcome = self.then.outcome(visit, self, given, answer.clone())?;
         Ok(self.warn_if_unconfirmed(&answer, outcome))
+    }
+
+    /// The field in which the user types the target's name, if the action is irreversible.
+    fn confirmation(&self, name: &str) -> Option<Field> {
+        (self.damage == Damage::Lasting).then(|| Field {
+            name: "confirm",
+            label: format!("This cannot be undone. Type {name} to confirm"),
+            required: true,
+            ..Field::default()
+        })
+    }
+
+    fn check_confirmation(&self, given: &Params, name: &str) -> Result<()> {
+        if self.damage != Damage::Lasting || given.get("confirm") == name {
+            return Ok(());
+        }
+        let cause = "the name that you typed does not match";
+        Err(refusal("invalid", cause, "nothing was changed"))
     }
 
     /// Adds a warning to the outcome if the call has ended an access, and the log archive has not confirmed that.
@@ -265,15 +277,7 @@ impl Action {
         found.limit_scope(&mut fields);
         let shown = found.add_inputs(&mut fields, &request);
         let typed: Vec<&str> = fields.iter().map(|field| field.name).collect();
-        if self.damage == Damage::Lasting {
-            let label = format!("This cannot be undone. Type {} to confirm", found.to_type);
-            fields.push(Field {
-                name: "confirm",
-                label,
-                required: true,
-                ..Field::default()
-            });
-        }
+        fields.extend(self.confirmation(&found.to_type));
         let pattern = self.pattern(&request);
         let command = fill(&pattern, &shown);
         let mut submit = self.control(visit, &Params::default());

@@ -29,6 +29,7 @@ pub(crate) mod parts;
 pub(crate) mod policy;
 mod rollouts;
 mod runs;
+mod saved_data;
 mod schedules;
 mod search;
 mod secrets;

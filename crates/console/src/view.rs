@@ -365,7 +365,7 @@ pub(crate) fn tone(state: &str) -> &'static str {
     match state {
         "online" | "succeeded" | "trusted" | "active" | "available" | "allowed" | "approved"
         | "completed" | "follower" | "signs" | "closed" | "changed" | "true" | "intact" | "ready"
-        | "attested" | "stored" | "current" | "complete" | "working" => "good",
+        | "attested" | "stored" | "current" | "complete" | "working" | "ok" => "good",
         "leader" | "dispatched" | "running" | "leased" | "granted" | "busy" | "open" | "selecting"
         | "rolling" => "busy",
         "suspect"
@@ -388,11 +388,13 @@ pub(crate) fn tone(state: &str) -> &'static str {
         | "warning"
         | "unattested"
         | "behind"
+        | "old"
+        | "restoring"
         | "stopped"
         | "ending" => "warn",
         "offline" | "failed" | "timed_out" | "session_lost" | "revoked" | "quarantined" | "unreachable"
         | "refused" | "rejected" | "denied" | "false" | "broken" | "failing" | "blocked" | "missing"
-        | "critical" | "stuck" | "conflict" => "bad",
+        | "critical" | "stuck" | "conflict" | "lost" => "bad",
         _ => "idle",
     }
 }

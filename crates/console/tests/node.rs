@@ -1,6 +1,7 @@
 //! Tests the page of one machine: what is in use, its past failures, and the buttons for standard jobs.
 
 use palyra_proto::check::v1::{FailureInfo, ListFailuresResponse};
+use palyra_proto::data::v1::{ListSavedDataResponse, SavedData};
 use palyra_proto::node::v1 as wire;
 
 use crate::{Api, NOW_MS, plain};
@@ -41,7 +42,17 @@ fn page(capabilities: &[&str], link: Option<wire::LinkInfo>) -> String {
         node: Some(node),
         read: None,
     };
+    let saved = ListSavedDataResponse {
+        items: vec![SavedData {
+            bundle: "pos".to_owned(),
+            state: "missing".to_owned(),
+            cause: "pos: the dump is empty".to_owned(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
     let api = Api::default()
+        .with("DataService/ListSavedData", &saved)
         .with("FleetService/GetDevice", &device)
         .with("FleetService/GetNode", &node)
         .with("CheckService/ListFailures", &failures);
@@ -62,6 +73,8 @@ fn page_shows_usage_failures_and_the_jobs_that_the_machine_offers() {
         "93% in use",
         "api exited",
         "no printer",
+        "pos missing",
+        "the dump is empty",
         "Read a log",
         "Reboot",
     ] {

@@ -27,7 +27,7 @@ const REASONS: &[(&[&str], &str)] = &[
     (&["ssh", "ssh-config"], "they run or configure ssh on the operator's machine; the page of connections lists it"),
     (&["logs"], "it merges and follows in a terminal; the page of a node shows the logs of its units"),
     (&["inventory"], "its tables and files are for spreadsheets and scanners on the operator's machine"),
-    (&["data"], "its copies are files for the operator's machine; a deployment's page warns of missing or old ones"),
+    (&["data"], "its copies are files for the operator's machine; the pages of nodes and deployments list them"),
     (&["console", "login", "logout", "whoami"], "they sign in; every page shows the operator and the role"),
     (&["can-i"], "the console shows its decisions as buttons that are enabled, disabled or left out"),
     (&["explain"], "it prints the manual's page of an error code"),
@@ -108,6 +108,43 @@ fn every_noun_has_a_page_or_a_reason() {
             "{page} is not in the navigation"
         );
     }
+}
+
+#[test]
+fn machine_is_replaced_after_a_preview() {
+    let mut lab = Lab::new(1);
+    lab.pair("till", "node run");
+    lab.pair("spare", "node run");
+    lab.await_job_on("till");
+    lab.until("cluster status", |now| now["feature_level"].as_u64() >= Some(7));
+    lab.ok("node label till site=brno");
+    let admin = Session::new(&lab, "admin", "");
+    let [old_id, new_id] = ["till", "spare"].map(|name| lab.field(format!("device get {name}"), "id"));
+    admin.sees("do/replace?device_id=till", &[], "New machine");
+    admin.sees(
+        "do/replace",
+        &[("device_id", "till"), ("new_device_id", "nobody")],
+        "s-refused",
+    );
+
+    let names = [("device_id", "till"), ("new_device_id", "spare")];
+    let preview = admin.sees("do/replace", &names, "the old machine is connected now");
+    for wanted in [
+        "site=brno",
+        "Replace till with spare",
+        "Type till to confirm",
+        &new_id,
+    ] {
+        assert!(preview.contains(wanted), "{wanted}: {preview}");
+    }
+    let confirmed = |name| {
+        let ids = [("device_id", old_id.as_str()), ("new_device_id", new_id.as_str())];
+        [ids, [("reviewed", "true"), ("confirm", name)]].concat()
+    };
+    admin.sees("do/replace", &confirmed("spare"), "does not match");
+    assert_eq!(lab.field("device get till", "id"), old_id);
+    admin.send("do/replace", &confirmed("till"));
+    assert_eq!(lab.field("device get till", "id"), new_id);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Forms whose choices and initial values come from the cluster: tasks, models, rules, receivers and deployments.
+//! Forms whose choices and initial values come from the cluster, and forms with a preview.
 //!
 //! Each kind has a function that builds its [`Editor`] from the typed values, and one that builds its API request. A
 //! form that is shown again keeps everything that the user typed or chose, even if the cluster cannot be read.
@@ -8,6 +8,7 @@ mod egress;
 mod models;
 mod policy;
 mod receiver;
+mod replacement;
 mod review;
 mod task;
 
@@ -16,7 +17,7 @@ pub(crate) use task::follow_up;
 use super::table::{
     ADD_BUDGET, ADD_EXPORT, ADD_PROJECT, ADD_PROVIDER, ADD_RECEIVER, ALLOW_EGRESS, CHANGE_SETTING,
     CHANGE_VERSION, CONTINUE_TASK, EDIT_BUDGET, EDIT_EGRESS, EDIT_POLICY, EDIT_PROJECT, EDIT_PROVIDER,
-    EXPLAIN_POLICY, START_TASK, TEST_EGRESS,
+    EXPLAIN_POLICY, REPLACE, START_TASK, TEST_EGRESS,
 };
 use super::{Action, Outcome};
 use crate::pages;
@@ -25,7 +26,8 @@ use crate::view::{Body, Button, Page, Section};
 use crate::visit::{Failure, Result, Visit, refusal};
 use crate::words::visible;
 
-static ACTIONS: [&Action; 17] = [
+static ACTIONS: [&Action; 18] = [
+    &REPLACE,
     &CHANGE_VERSION,
     &CHANGE_SETTING,
     &START_TASK,
@@ -200,6 +202,7 @@ async fn form(visit: &Visit<'_>, action: &Action, given: &Params, request_id: &s
         "start-task" => task::start(visit, given).await?,
         "continue-task" => follow_up(visit, given.get("after"), given),
         "change-version" | "change-setting" => deployment::editor(visit, action, given).await?,
+        "replace" => replacement::editor(visit, action, given),
         "edit-policy" => policy::editor(visit, action, given).await?,
         "explain-policy" => policy::question(visit, action, given),
         "edit-egress" | "allow-egress" => egress::editor(visit, action, given).await?,
@@ -234,6 +237,7 @@ pub(super) async fn submit(visit: &Visit<'_>, action: &Action, given: &Params) -
         "tasks" => task::save(visit, action, given).await.map(Outcome::Redirect),
         "policy" | "egress" => review::submit(visit, action, given).await,
         "deployments" => deployment::submit(visit, action, given).await,
+        "nodes" => replacement::submit(visit, action, given).await,
         "notifications" => receiver::save(visit, action, given).await,
         _ => models::save(visit, action, given).await,
     };

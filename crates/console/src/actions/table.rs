@@ -152,8 +152,8 @@ actions! {
         "Every replica disconnects the machine, and its unfinished jobs end."
         "palyra device revoke {device_id} --reason {reason}" => Revoked "nodes/{}";
     REPLACE "replace" "Replace" "FleetService/ReplaceDevice",
-        Target::Device, Lasting, [Input::Required("new_device_id", "The new machine's name"), REASON],
-        "This machine is revoked. The new one gets its name, labels, team, settings, secrets and schedules."
+        Target::Device, Lasting, [],
+        "This machine is revoked. The new one gets its name, labels, team, settings, secrets, schedules and saved data."
         "palyra node replace {device_id} {new_device_id} --reason {reason}" => Replaced "nodes/{}";
     REMOVE_DEVICE "remove-device" "Remove" "FleetService/RemoveDevice",
         Target::Device, Lasting, [REASON],

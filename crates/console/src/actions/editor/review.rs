@@ -84,7 +84,7 @@ pub(super) fn preview(visit: &Visit<'_>, action: &Action, label: &str, mut draft
         to: submit.to.clone(),
         lead: action.consequence.to_owned(),
         hidden: draft.values.with("reviewed", true),
-        fields: Vec::new(),
+        fields: Vec::from_iter(action.confirmation(draft.values.get("name"))),
         submit,
         back: action.back(&draft.values),
         pattern: String::new(),
