@@ -60,6 +60,10 @@ async fn pause(most_ms: u64) {
 /// Runs the workload and its checks on a bootstrapped cluster.
 pub(crate) async fn live(cluster: &Rc<Cluster>) {
     change::raise_level(cluster).await;
+    // A replica that has not applied the new level yet would refuse the calls of `deploy`.
+    for id in cluster.members() {
+        cluster.read(id, |_| ()).await;
+    }
     deploy(cluster).await;
     let mut tills = Vec::new();
     for name in TILLS {
@@ -212,12 +216,23 @@ fn new_copy() -> CommitBlob {
     }
 }
 
-/// Uploads a new copy, and returns its digest if the cluster has accepted it.
-async fn upload(cluster: &Cluster, device_id: Id) -> Option<Digest> {
+/// An attempt to save a copy.
+#[derive(Clone, Copy)]
+struct Upload {
+    digest: Digest,
+    /// Otherwise it may still be stored: the machine's revocation also refuses a retry after a lost response.
+    is_confirmed: bool,
+}
+
+async fn upload(cluster: &Cluster, device_id: Id) -> Upload {
     let copy = new_copy();
     let digest = copy.digest;
     let envelope = commands::envelope(commands::node(device_id, 0), copy);
-    decided(cluster, || envelope.clone()).await?.ok().map(|_| digest)
+    let reply = decided(cluster, || envelope.clone()).await;
+    Upload {
+        digest,
+        is_confirmed: matches!(reply, Some(Ok(_))),
+    }
 }
 
 /// Returns `None` if a request has had no response, or a check has failed.
@@ -260,14 +275,15 @@ async fn replace(cluster: &Cluster, till: &mut Till, rivals: &[Id]) -> Option<()
         ));
         return None;
     };
-    cluster.world.reach(match last_copy {
-        Some(_) => "replacement-after-last-copy",
-        None => "replacement-without-last-copy",
+    cluster.world.reach(if last_copy.is_confirmed {
+        "replacement-after-last-copy"
+    } else {
+        "replacement-without-last-copy"
     });
     till.device_id = new_id;
 
     let too_early = join_all(rivals.iter().chain([&old_id]).map(|id| upload(cluster, *id))).await;
-    if too_early.iter().any(Option::is_some) {
+    if too_early.iter().any(|upload| upload.is_confirmed) {
         let name = till.name;
         cluster.problem(format!(
             "replacement.data-kept: an upload has displaced the copy of {name}"
@@ -278,13 +294,15 @@ async fn replace(cluster: &Cluster, till: &mut Till, rivals: &[Id]) -> Option<()
 }
 
 /// Asks for the copy to restore and confirms it, as the successor's agent does.
-async fn restore(cluster: &Cluster, till: &mut Till, last_copy: Option<Digest>) -> Option<()> {
-    till.newest = last_copy.unwrap_or(till.newest);
+async fn restore(cluster: &Cluster, till: &mut Till, last_copy: Upload) -> Option<()> {
     let pending = save_order(cluster, till.device_id, "")
         .await?
         .restore
         .unwrap_or_default();
     let offered = pending.file.unwrap_or_default().digest;
+    if last_copy.is_confirmed || offered == last_copy.digest.to_string() {
+        till.newest = last_copy.digest;
+    }
     if offered != till.newest.to_string() {
         let Till { name, newest, .. } = till;
         cluster.problem(format!(
