@@ -8,8 +8,8 @@ check() { names+=("$2"); levels[$2]=$1; commands[$2]=${*:3}; } # check LEVEL NAM
 previous_release=ddfb04c
 # shellcheck disable=SC2034 # Used by tests/run.
 earlier_releases=(9dfe7bb 6d513a2 f36e38c)
-quick_mutants=M1,M2,M3,M7,M8,M9,M10,M11,M13,M17,M18,M19,M21,M22,M24,K1,K2,K3,K4,W1,W2,W3,D1,D2,D3,D4,D5,D6,D7
-quick_mutants+=,D8,P1,P2,P5,P6,P7,P9,P10,P17,P22,P25,P26,P27,P28,P29,P30,P31,P32,P33,P34,A1,A2,A3
+quick_mutants=M1,M2,M3,M7,M8,M9,M10,M11,M13,M17,M18,M19,M21,M22,M24,K1,K2,K3,K4,K5,W1,W2,W3,D1,D2,D3,D4,D5,D6,D7
+quick_mutants+=,D8,P1,P2,P5,P6,P7,P9,P10,P17,P22,P25,P26,P27,P28,P29,P30,P31,P32,P33,P34,A1,A2,A3,A4,A5
 
 # A failed check of the text ends the run, so that a long line is reported before anything large is compiled.
 check text    tidy              or_abort tidy

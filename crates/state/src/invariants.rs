@@ -190,27 +190,37 @@ fn journal_is_intact(r: &dyn Read, findings: &mut Findings) {
 
 fn requests_are_counted(r: &dyn Read, findings: &mut Findings) {
     const RULE: &str = "remembered requests are counted and bounded";
-    let seen = meta::meta(r).requests_seen;
     let by_actor = keys(r, &tables::REQUESTS_SEEN);
-    let by_age: Vec<Vec<u8>> = keys(r, &tables::REQUESTS_BY_AGE);
-    findings.equal(RULE, "rows", by_actor.len() as u64, seen);
-    findings.expect(RULE, seen <= limits::DEDUP_MAX, || seen.to_string());
-    // The age index and the per-actor table must list the same requests with the same ages.
-    let mut listed: Vec<(Vec<u8>, u64)> = by_age
-        .iter()
-        .filter_map(|key| dedup::split(key))
-        .map(|(age, id, actor)| ([actor.to_bytes(), id.to_bytes()].concat(), age))
-        .collect();
-    listed.sort();
-    let ages = all(r, &tables::REQUESTS_SEEN).into_iter().map(|seen| seen.age);
-    let seen_ages: Vec<(Vec<u8>, u64)> = by_actor.iter().cloned().zip(ages).collect();
-    let oldest = meta::meta(r).requests_oldest;
-    findings.expect(RULE, listed.iter().all(|(_, age)| *age >= oldest), || {
-        format!("some are older than {oldest}")
-    });
-    findings.expect(RULE, listed == seen_ages, || {
-        "the order of forgetting lists other requests".to_owned()
-    });
+    let stored = all(r, &tables::REQUESTS_SEEN);
+    let mut meta = meta::meta(r);
+    for pool in dedup::Pool::ALL {
+        let rows = by_actor
+            .iter()
+            .zip(&stored)
+            .filter(|(_, seen)| dedup::Pool::of(seen) == pool);
+        let seen_ages = Vec::from_iter(rows.map(|(key, seen)| (key.clone(), seen.age)));
+        let count = *pool.count(&mut meta);
+        findings.equal(RULE, "rows", seen_ages.len() as u64, count);
+        findings.expect(RULE, count <= limits::DEDUP_MAX, || count.to_string());
+        // The age index and the per-actor table must list the same requests with the same ages.
+        let mut listed: Vec<(Vec<u8>, u64)> = keys(r, pool.by_age())
+            .iter()
+            .filter_map(|key| dedup::split(key))
+            .map(|(age, id, actor)| ([actor.to_bytes(), id.to_bytes()].concat(), age))
+            .collect();
+        listed.sort();
+        let oldest = *pool.oldest(&mut meta);
+        findings.expect(RULE, listed.iter().all(|(_, age)| *age >= oldest), || {
+            format!("some are older than {oldest}")
+        });
+        findings.expect(RULE, listed == seen_ages, || {
+            "the order of forgetting lists other requests".to_owned()
+        });
+    }
+    for recent in all(r, &tables::RECENT_REQUESTS) {
+        let is_sound = recent.replies.len() <= limits::DEDUP_RECENT && recent.replies.is_sorted();
+        findings.expect(RULE, is_sound, || format!("the replies of a node: {recent:?}"));
+    }
     let mut per_actor: BTreeMap<Id, u64> = BTreeMap::new();
     for actor in by_actor.iter().filter_map(|key| Id::from_slice(&key[..16])) {
         *per_actor.entry(actor).or_default() += 1;

@@ -23,7 +23,7 @@ pub use extras::*;
 pub use machine::actor::Actor;
 pub use machine::apply::{Applied, Position, apply, dry_run};
 pub use machine::command::{Command, Envelope, Undecodable, decode};
-pub use machine::dedup::{Answer, Requester, Seen, accepted_keys};
+pub use machine::dedup::{Answer, Recent, Requester, Seen, accepted_keys};
 pub use machine::meta::{Meta, clock, meta, state_hash};
 pub use machine::read::{MemRead, Read, Visit, Writes};
 pub use machine::reject::{Class, Code, Reject};

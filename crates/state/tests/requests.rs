@@ -1,7 +1,7 @@
 //! Tests of request deduplication: a retry gets the first reply, and an evicted request is never applied again.
 
 use crate::kit::{self, World, commands, id_at, operator, replica};
-use palyra_state::{Actor, Envelope, Id, access, invariants, limits, meta, pairing, tables};
+use palyra_state::{Actor, Envelope, Id, access, invariants, limits, meta, nodes, pairing, tables};
 use prost::Message as _;
 
 const HOUR: u64 = 3_600_000;
@@ -299,4 +299,92 @@ fn token_with_future_request_ids_cannot_block_its_owner() {
     }
     let (root, revoke, _) = crate::script::parse(&mut world, "root access.revoke_token of=root name=ci");
     world.accept(root, revoke);
+}
+
+fn raise_to_level_7(world: &mut World) {
+    for line in [
+        "r1 cluster.update_replica_addresses id=1 host=r1 level=7",
+        "system cluster.raise_feature_level level=7",
+    ] {
+        let (actor, command, _) = crate::script::parse(world, line);
+        world.accept(actor, command);
+    }
+}
+
+/// Registers `n1` with this version. Returns whether that was a retry, or else the code of the refusal.
+fn register(world: &mut World, request_id: Id, version: u64) -> Result<bool, String> {
+    let command = nodes::Register {
+        device_id: world.id("n1"),
+        platform: "linux/x86_64".to_owned(),
+        agent_version: version.to_string(),
+        ..Default::default()
+    };
+    let node = world.node("n1");
+    let applied = world.apply(&Envelope::new(request_id, node, command));
+    applied
+        .reply
+        .map(|_| applied.duplicate)
+        .map_err(|reject| reject.code())
+}
+
+#[test]
+fn machines_and_replicas_cannot_evict_the_reply_to_an_idempotency_key() {
+    let mut world = World::born();
+    raise_to_level_7(&mut world);
+    world.pair("n1");
+    let key = Id::from_key(b"deploy-17");
+    mint(&mut world, key, "c1").reply.unwrap();
+    let before = meta(&world.state);
+    for number in 0..3 {
+        let id = id_at(world.at, (1 << 30) + number);
+        assert_eq!(register(&mut world, id, number), Ok(false));
+    }
+    let after = meta(&world.state);
+    assert_eq!(after.requests_seen, before.requests_seen);
+    assert_eq!(after.automatic_requests_seen, before.automatic_requests_seen);
+
+    world.checked = false;
+    for _ in 0..before.requests_seen + before.automatic_requests_seen {
+        let full = palyra_state::Meta {
+            automatic_requests_seen: limits::DEDUP_MAX,
+            ..meta(&world.state)
+        };
+        let row = [(tables::META.key(()), Some(full.encode_to_vec().into()))];
+        world.state.absorb(&row.into());
+        world.advance(1);
+        let line = "r1 cluster.update_replica_addresses id=1 host=r1 level=7";
+        let (actor, command, _) = crate::script::parse(&mut world, line);
+        world.accept(actor, command);
+    }
+    assert_eq!(meta(&world.state).requests_seen, before.requests_seen);
+    assert!(mint(&mut world, key, "c2").duplicate);
+}
+
+#[test]
+fn old_registration_is_never_applied_again_not_even_across_the_upgrade() {
+    let mut world = World::born();
+    world.pair("n1");
+    world.advance(1);
+    let last = limits::DEDUP_RECENT as u64;
+    let ids = Vec::from_iter((0..=last).map(|number| id_at(world.at, (1 << 30) + number)));
+    assert_eq!(register(&mut world, ids[0], 0), Ok(false));
+    raise_to_level_7(&mut world);
+    for version in 1..=last {
+        assert_eq!(register(&mut world, ids[0], 0), Ok(true));
+        assert_eq!(register(&mut world, ids[version as usize], version), Ok(false));
+    }
+    assert_eq!(register(&mut world, ids[0], 0), Err("E0901".to_owned()));
+    assert_eq!(register(&mut world, ids[1], 1), Ok(true));
+    let device_id = world.id("n1");
+    let node = nodes::node(&world.state, device_id).unwrap();
+    assert_eq!(node.agent_version, last.to_string());
+
+    world.advance(2 * HOUR);
+    let later = id_at(world.at, 1);
+    assert_eq!(register(&mut world, later, 99), Ok(false));
+    assert_eq!(
+        register(&mut world, ids[1], 1),
+        Err("E0901".to_owned()),
+        "a quiet hour has evicted it"
+    );
 }

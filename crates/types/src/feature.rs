@@ -160,6 +160,8 @@ features! {
     SuspectedClones = 7,
     /// Machines upload copies of the data of their bundles, and their replacements restore them.
     SavedData = 7,
+    /// The stored replies to machines and replicas are kept apart from those to operators.
+    SeparateReplies = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

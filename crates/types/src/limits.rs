@@ -29,10 +29,12 @@ pub const ENVELOPE_MAX: usize = 1024 * 1024;
 
 /// How long a request's reply is stored for deduplication.
 pub const DEDUP_WINDOW: u64 = HOUR;
-/// The maximum number of replies stored for deduplication.
+/// The maximum number of replies stored for deduplication: for operators, and as many for all other actors.
 pub const DEDUP_MAX: u64 = 65_536;
 /// The maximum number of stored replies per actor.
 pub const DEDUP_PER_ACTOR: u64 = 16_384;
+/// The stored replies to one node's registrations, and to its attaches. A session commits half as many at once.
+pub const DEDUP_RECENT: usize = 32;
 /// The maximum number of stored replies that one entry evicts.
 pub const DEDUP_EVICT: usize = 4;
 /// How far the time in a request id may be ahead of the state's clock.

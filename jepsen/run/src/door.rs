@@ -54,6 +54,8 @@ impl Miss {
             Miss::Answered(error) if error.unknown => Kind::Info,
             // An internal error may have occurred before or after the change took effect.
             Miss::Answered(error) if matches!(error.class, Class::Unknown | Class::Internal) => Kind::Info,
+            // The request id is too old: an earlier attempt may have been applied before its reply was evicted.
+            Miss::Answered(error) if error.code == "E0901" => Kind::Info,
             Miss::Answered(_) => Kind::Fail,
         }
     }

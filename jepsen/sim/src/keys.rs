@@ -1,6 +1,6 @@
 //! The `key` workload: more machines than an enrolment key allows race for it under the seed's faults, and repeat their
-//! proofs. Then an operator revokes the key with its devices. The clients of [`notes`], [`connections`] and
-//! [`health`] run meanwhile.
+//! proofs. Then an operator revokes the key with its devices. The clients of [`notes`], [`connections`],
+//! [`health`] and [`late_retry`] run meanwhile.
 //!
 //! - `key.exact-uses`: a key admits exactly its number of uses, and exactly the machines that were told so.
 //! - `key.revokes-all`: once the faults are over, no device of a revoked key is trusted.
@@ -17,9 +17,9 @@ use palyra_state::{Actor, Envelope, Id, MemRead, Reject, Reply};
 use tokio::task::spawn_local;
 
 use crate::cluster::{Cluster, Phase};
-use crate::{chance, change, commands, connections, health, nemesis, notes, oracle, run};
+use crate::{chance, change, commands, connections, health, late_retry, nemesis, notes, oracle, run};
 
-pub(crate) const CHECKS: [&str; 7] = [
+pub(crate) const CHECKS: [&str; 8] = [
     "connection.one-end",
     "health.listed",
     "inventory.current",
@@ -27,6 +27,7 @@ pub(crate) const CHECKS: [&str; 7] = [
     "key.revokes-all",
     "memory.own-write",
     "memory.forgotten",
+    "registry.late-retry",
 ];
 
 /// The time allowed after the faults for the revocations to finish.
@@ -46,6 +47,7 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
     let writer = spawn_local(notes::client(cluster.clone()));
     let connector = spawn_local(connections::client(cluster.clone()));
     let reporter = spawn_local(health::client(cluster.clone()));
+    let repeater = spawn_local(late_retry::client(cluster.clone()));
     nemesis::strike(cluster).await;
 
     cluster.phase.set(Phase::Drain);
@@ -55,6 +57,7 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
     let kept = writer.await.ok().flatten();
     drop(connector.await);
     let has_reported = matches!(reporter.await, Ok(Some(())));
+    let has_repeated = matches!(repeater.await, Ok(Some(())));
     run::finish_change(cluster).await;
     let end = platform::now() + SETTLE;
     while platform::now() < end {
@@ -87,7 +90,8 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
         let made = CHECKS
             .iter()
             .filter(|check| kept.is_some() || !check.starts_with("memory."))
-            .filter(|check| has_reported || !check.starts_with("health."));
+            .filter(|check| has_reported || !check.starts_with("health."))
+            .filter(|check| has_repeated || !check.starts_with("registry."));
         made.for_each(|check| cluster.world.reach(check));
     }
     for problem in problems {

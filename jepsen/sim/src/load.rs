@@ -96,6 +96,8 @@ pub(crate) struct Load {
     pub(crate) spares: bool,
     /// Whether admins replace machines that have saved data.
     pub(crate) replacements: bool,
+    /// Whether the feature level is raised before the register clients start. Nodes then keep their own replies.
+    pub(crate) has_newest_level: bool,
 }
 
 impl Load {
@@ -164,7 +166,11 @@ impl Workload {
     pub(crate) fn draw(self) -> Load {
         let calm = Load::calm();
         match self {
-            Workload::Registry => Load { clients: 6, ..calm },
+            Workload::Registry => Load {
+                clients: 6,
+                has_newest_level: chance::percent(50),
+                ..calm
+            },
             Workload::Pairing => Load { doors: 3, ..calm },
             Workload::Revocation => Load {
                 doors: 2,
@@ -293,6 +299,7 @@ fn mix() -> Load {
         archive: false,
         spares: false,
         replacements: false,
+        has_newest_level: false,
     }
 }
 

@@ -26,6 +26,7 @@ mod health;
 mod history;
 mod judge;
 mod keys;
+mod late_retry;
 mod lease;
 mod ledger;
 mod line;

@@ -128,6 +128,9 @@ async fn birth(cluster: &Rc<Cluster>) -> Devices {
     };
     join_all(devices.nodes.iter().chain(workers).map(register)).await;
     let _ = cluster.insist(commands::policy()).await;
+    if cluster.load.has_newest_level {
+        change::raise_level(cluster).await;
+    }
     devices
 }
 

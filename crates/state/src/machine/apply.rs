@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::command::Envelope;
-use crate::dedup::{self, Lookup};
+use crate::dedup::{Lookup, Store};
 use crate::ids::Checksum;
 use crate::journal::Row;
 use crate::meta::{Meta, meta};
@@ -107,8 +107,8 @@ fn decide(
     envelope: &Envelope,
     stores_reply: bool,
 ) -> (Result<Reply, Reject>, bool) {
-    let requester = dedup::requester(envelope);
-    match dedup::look_up(txn, envelope, requester) {
+    let store = Store::of(txn, envelope);
+    match store.look_up(txn, envelope) {
         Lookup::New => {}
         Lookup::Decided(answer) => return (answer, true),
         Lookup::Unusable(reject) => return (Err(reject), false),
@@ -132,7 +132,7 @@ fn decide(
         runs::forget(txn);
     }
     if stores_reply {
-        dedup::remember(txn, meta, envelope, requester, &answer);
+        store.remember(txn, meta, envelope, &answer);
     }
     (answer, false)
 }

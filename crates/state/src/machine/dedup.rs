@@ -8,8 +8,16 @@
 //! evicted ids and not from the clock, so a fast replica clock cannot lock anyone out.
 //!
 //! An idempotency key ([`Id::from_key`]) has no order and so no floor: after eviction, it counts as a new request.
+//!
+//! From feature level 7, machines cannot evict the replies to operators: the two have separate [`Pool`]s, and a node's
+//! most frequent commands use neither ([`recent`]).
+
+mod recent;
 
 use std::ops::ControlFlow;
+
+pub use recent::Recent;
+pub(crate) use recent::forget_device;
 
 use crate::actor::Actor;
 use crate::command::Envelope;
@@ -19,7 +27,9 @@ use crate::meta::Meta;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Accepted, Reply};
-use crate::tables::{REQUEST_KEYS, REQUESTERS, REQUESTS_BY_AGE, REQUESTS_SEEN};
+use crate::tables::{
+    AUTOMATIC_REQUESTS_BY_AGE, Present, REQUEST_KEYS, REQUESTERS, REQUESTS_BY_AGE, REQUESTS_SEEN, Table,
+};
 use crate::txn::Txn;
 use crate::{Feature, cluster, limits};
 
@@ -43,6 +53,9 @@ pub struct Seen {
     /// The eviction order: the time of the decision, or the time in the request id if that is later.
     #[prost(uint64, tag = "5")]
     pub age: u64,
+    /// Whether the reply counts against the limit for actors that are not operators.
+    #[prost(bool, tag = "6")]
+    pub is_automatic: bool,
 }
 
 /// A stored reply or rejection.
@@ -77,6 +90,111 @@ pub(crate) enum Lookup {
     Unusable(Reject),
 }
 
+/// A part of the stored replies, with its own limit and order of eviction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pool {
+    /// Operators and their tokens. Below feature level 7, all actors.
+    Operators,
+    /// Nodes, replicas, the system, and machines that are pairing.
+    Automatic,
+}
+
+impl Pool {
+    pub(crate) const ALL: [Pool; 2] = [Pool::Operators, Pool::Automatic];
+
+    pub(crate) fn of(seen: &Seen) -> Pool {
+        if seen.is_automatic {
+            Pool::Automatic
+        } else {
+            Pool::Operators
+        }
+    }
+
+    pub(crate) fn by_age(self) -> &'static Table<Present> {
+        match self {
+            Pool::Operators => &REQUESTS_BY_AGE,
+            Pool::Automatic => &AUTOMATIC_REQUESTS_BY_AGE,
+        }
+    }
+
+    /// The number of its replies.
+    pub(crate) fn count(self, meta: &mut Meta) -> &mut u64 {
+        match self {
+            Pool::Operators => &mut meta.requests_seen,
+            Pool::Automatic => &mut meta.automatic_requests_seen,
+        }
+    }
+
+    /// A lower bound on the ages of its replies.
+    pub(crate) fn oldest(self, meta: &mut Meta) -> &mut u64 {
+        match self {
+            Pool::Operators => &mut meta.requests_oldest,
+            Pool::Automatic => &mut meta.automatic_requests_oldest,
+        }
+    }
+}
+
+/// Where the reply to one request is stored.
+pub(crate) enum Store {
+    Nowhere,
+    /// In the shared tables, under this [`requester`].
+    Shared(Id, Pool),
+    /// In the record of the node with this device id.
+    Node(Id, Recent),
+}
+
+impl Store {
+    pub(crate) fn of(r: &dyn Read, envelope: &Envelope) -> Store {
+        if !remembers(r, envelope) {
+            return Store::Nowhere;
+        }
+        let is_frequent =
+            recent::COMMANDS.contains(&envelope.command.name()) && !envelope.request_id.is_key();
+        match envelope.actor {
+            Actor::Operator { .. } => Store::Shared(requester(envelope), Pool::Operators),
+            _ if !cluster::has(r, Feature::SeparateReplies) => {
+                Store::Shared(requester(envelope), Pool::Operators)
+            }
+            Actor::Node { device_id, .. } if is_frequent => {
+                Store::Node(device_id, Recent::load(r, device_id, envelope))
+            }
+            _ => Store::Shared(requester(envelope), Pool::Automatic),
+        }
+    }
+
+    pub(crate) fn look_up(&self, txn: &Txn<'_>, envelope: &Envelope) -> Lookup {
+        match self {
+            Store::Nowhere => Lookup::New,
+            // Deliberate bug for the fault harness: a retry is treated as a new request.
+            _ if palyra_fault::planted("retry-applied-again") => Lookup::New,
+            Store::Shared(requester, _) => look_up(txn, envelope, *requester),
+            Store::Node(_, recent) => recent.look_up(txn, envelope),
+        }
+    }
+
+    /// Stores a request's result, unless that is transient.
+    pub(crate) fn remember(
+        self,
+        txn: &mut Txn<'_>,
+        meta: &mut Meta,
+        envelope: &Envelope,
+        result: &Result<Reply, Reject>,
+    ) {
+        let answer = || match result {
+            Ok(reply) => Answer::Reply(Accepted {
+                reply: Some(reply.clone()),
+            }),
+            Err(reject) => Answer::Reject(reject.clone()),
+        };
+        match self {
+            Store::Nowhere => {}
+            _ if !is_final(result) => {}
+            Store::Shared(requester, pool) => remember(txn, meta, envelope, (requester, pool), answer()),
+            Store::Node(device_id, recent) => recent.remember(txn, device_id, envelope, answer()),
+        }
+    }
+}
+
 /// Whether this request's reply is stored for deduplication.
 fn remembers(r: &dyn Read, envelope: &Envelope) -> bool {
     match envelope.command.row().map(|row| row.remembered) {
@@ -99,7 +217,7 @@ fn is_final(answer: &Result<Reply, Reject>) -> bool {
 }
 
 /// The id under which a request is stored. Idempotency keys use a separate id, so they never make ULIDs too old.
-pub(crate) fn requester(envelope: &Envelope) -> Id {
+fn requester(envelope: &Envelope) -> Id {
     let actor = envelope.actor.dedup_key();
     if envelope.request_id.is_key() {
         Id::from_key(&actor.to_bytes())
@@ -122,15 +240,8 @@ pub fn accepted_keys(r: &dyn Read, actor: &Actor, (first, last): (Id, Id), limit
 }
 
 /// Looks up a request among the stored replies of its [`requester`].
-pub(crate) fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Lookup {
+fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Lookup {
     let (id, command) = (envelope.request_id, envelope.command.name());
-    if !remembers(txn, envelope) {
-        return Lookup::New;
-    }
-    // Deliberate bug for the fault harness: a retry is treated as a new request.
-    if palyra_fault::planted("retry-applied-again") {
-        return Lookup::New;
-    }
     if let Some(seen) = REQUESTS_SEEN.get(txn, (requester, id)) {
         if seen.command != command {
             return Lookup::Unusable(Reject::new(Code::RequestReused, [&id, &seen.command]));
@@ -140,7 +251,16 @@ pub(crate) fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Look
     if id.is_key() && cluster::has(txn, Feature::IdempotencyKeys) {
         return Lookup::New;
     }
-    let floor = REQUESTERS.get(txn, requester).unwrap_or_default().floor;
+    check_new_id(
+        txn,
+        envelope,
+        REQUESTERS.get(txn, requester).unwrap_or_default().floor,
+    )
+}
+
+/// Checks the id of a request that has no stored reply.
+fn check_new_id(txn: &Txn<'_>, envelope: &Envelope, floor: Id) -> Lookup {
+    let id = envelope.request_id;
     if id <= floor {
         return Lookup::Unusable(Reject::new(Code::RequestTooOld, [&id]));
     }
@@ -162,17 +282,14 @@ impl Seen {
 }
 
 /// Stores a request's result, after evicting a few old ones.
-pub(crate) fn remember(
+fn remember(
     txn: &mut Txn<'_>,
     meta: &mut Meta,
     envelope: &Envelope,
-    requester: Id,
-    answer: &Result<Reply, Reject>,
+    (requester, pool): (Id, Pool),
+    answer: Answer,
 ) {
     let (id, command) = (envelope.request_id, envelope.command.name());
-    if !remembers(txn, envelope) || !is_final(answer) {
-        return;
-    }
     let mut record = forget_old(txn, meta, requester);
     let age = if id.is_key() {
         txn.mark(&REQUEST_KEYS, (requester, txn.index, id));
@@ -180,32 +297,30 @@ pub(crate) fn remember(
     } else {
         txn.now.max(id.time_ms())
     };
-    let answer = match answer {
-        Ok(reply) => Answer::Reply(Accepted {
-            reply: Some(reply.clone()),
-        }),
-        Err(reject) => Answer::Reject(reject.clone()),
-    };
     let seen = Seen {
         command: command.to_owned(),
         index: txn.index,
         answer: Some(answer),
         age,
+        is_automatic: pool == Pool::Automatic,
     };
     txn.put(&REQUESTS_SEEN, (requester, id), &seen);
-    txn.mark(&REQUESTS_BY_AGE, (age, id, requester));
+    txn.mark(pool.by_age(), (age, id, requester));
     record.remembered += 1;
     txn.put(&REQUESTERS, requester, &record);
-    meta.requests_seen += 1;
+    *pool.count(meta) += 1;
     // Lower the bound if needed: after evicting ids dated in the future, it can be later than this request.
-    meta.requests_oldest = meta.requests_oldest.min(age);
+    *pool.oldest(meta) = age.min(*pool.oldest(meta));
 }
 
 /// Evicts a few requests if there are too many or they are too old. Returns the updated record of `requester`.
 fn forget_old(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id) -> Requester {
     let before = txn.now.saturating_sub(limits::DEDUP_WINDOW);
-    if meta.requests_seen >= limits::DEDUP_MAX || meta.requests_oldest < before {
-        forget_oldest(txn, meta, before);
+    for pool in Pool::ALL {
+        let count = *pool.count(meta);
+        if count >= limits::DEDUP_MAX || (count > 0 && *pool.oldest(meta) < before) {
+            forget_oldest(txn, meta, pool, before);
+        }
     }
     let record = REQUESTERS.get(txn, requester).unwrap_or_default();
     if record.remembered < limits::DEDUP_PER_ACTOR {
@@ -223,13 +338,13 @@ fn forget_old(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id) -> Requester {
     REQUESTERS.get(txn, requester).unwrap_or_default()
 }
 
-/// Evicts up to [`limits::DEDUP_EVICT`] requests, oldest first, stopping at the time `before`. If the table is full,
+/// Evicts up to [`limits::DEDUP_EVICT`] requests, oldest first, stopping at the time `before`. If the pool is full,
 /// evicts the whole batch regardless of age, so that the next entries need not scan.
-fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, before: u64) {
-    let full = meta.requests_seen >= limits::DEDUP_MAX;
+fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, pool: Pool, before: u64) {
+    let full = *pool.count(meta) >= limits::DEDUP_MAX;
     let mut oldest = Vec::new();
-    let from = meta.requests_oldest.to_be_bytes();
-    REQUESTS_BY_AGE.visit(txn, (), Some(&from), &mut |key, _| {
+    let from = pool.oldest(meta).to_be_bytes();
+    pool.by_age().visit(txn, (), Some(&from), &mut |key, _| {
         oldest.extend(split(key));
         if oldest.len() < limits::DEDUP_EVICT {
             ControlFlow::Continue(())
@@ -238,7 +353,7 @@ fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, before: u64) {
         }
     });
     for (age, id, owner) in oldest {
-        meta.requests_oldest = age;
+        *pool.oldest(meta) = age;
         if !full && age >= before {
             return;
         }
@@ -254,30 +369,40 @@ fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, before: u64) {
 pub(crate) fn forget_future(txn: &mut Txn<'_>, meta: &mut Meta) {
     let now = txn.now;
     let by = txn.correction.map_or(0, |correction| correction.by_ms);
-    let keys = REQUESTS_BY_AGE.suffixes(txn, (), usize::MAX);
-    for (age, id, requester) in keys.iter().filter_map(|key| split(key)) {
-        let is_future_id = !id.is_key() && id.time_ms() > now;
-        let may_be_retried =
-            id.time_ms() <= now + limits::REQUEST_AHEAD_MAX && age + RETRIED_WITHIN > now + by;
-        if is_future_id && !may_be_retried {
-            forget(txn, meta, requester, id);
-        } else if age > now && !is_future_id {
-            let seen = REQUESTS_SEEN.get(txn, (requester, id)).unwrap_or_default();
-            txn.put(&REQUESTS_SEEN, (requester, id), &Seen { age: now, ..seen });
-            txn.reindex(
-                &REQUESTS_BY_AGE,
-                Some((age, id, requester)),
-                Some((now, id, requester)),
-            );
+    for pool in Pool::ALL {
+        let keys = pool.by_age().suffixes(txn, (), usize::MAX);
+        for (age, id, requester) in keys.iter().filter_map(|key| split(key)) {
+            let is_future_id = !id.is_key() && id.time_ms() > now;
+            if is_future_id && !may_be_retried(id.time_ms(), age, now, by) {
+                forget(txn, meta, requester, id);
+            } else if age > now && !is_future_id {
+                let seen = REQUESTS_SEEN.get(txn, (requester, id)).unwrap_or_default();
+                txn.put(&REQUESTS_SEEN, (requester, id), &Seen { age: now, ..seen });
+                txn.reindex(
+                    pool.by_age(),
+                    Some((age, id, requester)),
+                    Some((now, id, requester)),
+                );
+            }
         }
+        *pool.oldest(meta) = now.min(*pool.oldest(meta));
     }
-    let latest_floor = Id::from_bytes((u128::from(now.saturating_sub(FLOOR_BEHIND)) << 80).to_be_bytes());
     txn.change_all(&REQUESTERS, |record| {
-        if record.floor.time_ms() > now {
-            record.floor = latest_floor;
-        }
+        record.floor = corrected_floor(record.floor, now)
     });
-    meta.requests_oldest = meta.requests_oldest.min(now);
+    recent::forget_future(txn);
+}
+
+/// Whether a request with an id of the time `id_ms` may still be retried, after log time was set back `by` to `now`.
+fn may_be_retried(id_ms: u64, age: u64, now: u64, by: u64) -> bool {
+    id_ms <= now + limits::REQUEST_AHEAD_MAX && age + RETRIED_WITHIN > now + by
+}
+
+fn corrected_floor(floor: Id, now: u64) -> Id {
+    if floor.time_ms() <= now {
+        return floor;
+    }
+    Id::from_bytes((u128::from(now.saturating_sub(FLOOR_BEHIND)) << 80).to_be_bytes())
 }
 
 /// Splits a key of [`REQUESTS_BY_AGE`] into its age, request id and requester.
@@ -296,7 +421,8 @@ fn forget(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id, id: Id) {
         return;
     };
     txn.delete(&REQUESTS_SEEN, (requester, id));
-    txn.delete(&REQUESTS_BY_AGE, (seen.age, id, requester));
+    let pool = Pool::of(&seen);
+    txn.delete(pool.by_age(), (seen.age, id, requester));
     let mut record = REQUESTERS.get(txn, requester).unwrap_or_default();
     record.remembered = record.remembered.saturating_sub(1);
     if id.is_key() {
@@ -305,5 +431,5 @@ fn forget(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id, id: Id) {
         record.floor = record.floor.max(id);
     }
     txn.put(&REQUESTERS, requester, &record);
-    meta.requests_seen = meta.requests_seen.saturating_sub(1);
+    *pool.count(meta) = pool.count(meta).saturating_sub(1);
 }

@@ -60,6 +60,12 @@ pub struct Meta {
     /// The deletion time at which the present hold began, perhaps several jumps ago.
     #[prost(uint64, tag = "17")]
     pub held_since: u64,
+    /// Like [`Meta::requests_seen`], for the actors that are not operators. From feature level 7, like the next field.
+    #[prost(uint64, tag = "18")]
+    pub automatic_requests_seen: u64,
+    /// Like [`Meta::requests_oldest`], for the actors that are not operators.
+    #[prost(uint64, tag = "19")]
+    pub automatic_requests_oldest: u64,
 }
 
 /// The bookkeeping record; all zero before the first entry.

@@ -38,6 +38,10 @@ tables! {
     0x05 JOURNAL "journal": journal::Row;
     /// Idempotency keys in eviction order: by (requester, log index, request id).
     0x0A REQUEST_KEYS "request_keys": Present;
+    /// Like `REQUESTS_BY_AGE`, for the actors that are not operators.
+    0x0B AUTOMATIC_REQUESTS_BY_AGE "automatic_requests_by_age": Present;
+    /// The replies to each node's last registrations and attaches, by (device id, command).
+    0x0C RECENT_REQUESTS "recent_requests": dedup::Recent;
     /// The cluster's identity.
     0x10 CLUSTER "cluster": cluster::Cluster;
     /// Replicas by id.
@@ -447,7 +451,7 @@ tables! {
 /// The tags of small, bounded tables that the apply cache may keep entirely in memory: deduplicated requests, pairing
 /// codes and requests, and closed approvals and grants. Entries often scan them from the start, which is slow in the
 /// storage engine because deleted keys pile up there.
-pub const HOT: [u8; 8] = [0x02, 0x03, 0x28, 0x29, 0x2A, 0x2B, 0x71, 0x72];
+pub const HOT: [u8; 9] = [0x02, 0x03, 0x0B, 0x28, 0x29, 0x2A, 0x2B, 0x71, 0x72];
 
 /// The tags of the device and certificate tables. A node's access changes only when these tables do, or when a
 /// certificate expires.

@@ -93,6 +93,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         index: 1,
         answer,
         age: 0,
+        is_automatic: false,
     };
     add(all, "reply.grant_created", &seen);
 }

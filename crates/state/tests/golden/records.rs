@@ -508,8 +508,16 @@ fn bookkeeping_records(all: &mut BTreeMap<String, Vec<u8>>) {
         jumped_from: 0,
         jumped_to: 0,
         held_since: 0,
+        automatic_requests_seen: 0,
+        automatic_requests_oldest: 0,
     };
     add(all, "record.meta", &meta);
+    let with_pools = Meta {
+        automatic_requests_seen: 12,
+        automatic_requests_oldest: 13,
+        ..meta
+    };
+    add(all, "record.meta.with_pools", &with_pools);
     let meta = Meta {
         requests_oldest: 12,
         ..meta
@@ -543,8 +551,20 @@ fn bookkeeping_records(all: &mut BTreeMap<String, Vec<u8>>) {
         index: 1,
         answer: Some(Answer::Reject(reject)),
         age: 0,
+        is_automatic: false,
     };
     add(all, "record.seen_refused", &refused);
     let refused = Seen { age: 2, ..refused };
     add(all, "record.seen_refused.with_age", &refused);
+    let automatic = Seen {
+        is_automatic: true,
+        ..Seen::default()
+    };
+    add(all, "record.seen.automatic", &automatic);
+    let recent = palyra_state::Recent {
+        floor: id(1),
+        stored_at: 2,
+        replies: vec![id(3).to_bytes().to_vec().into()],
+    };
+    add(all, "record.recent_requests", &recent);
 }

@@ -117,6 +117,7 @@ pub(crate) fn replies(all: &mut BTreeMap<String, Vec<u8>>) {
                 index: 1,
                 answer,
                 age: 0,
+                is_automatic: false,
             },
         );
     }

@@ -236,6 +236,7 @@ fn replies(all: &mut BTreeMap<String, Vec<u8>>) {
             index: 1,
             answer: Some(Answer::Reply(Accepted { reply: Some(reply) })),
             age: 0,
+            is_automatic: false,
         };
         add(all, &format!("reply.{name}"), &seen);
     }

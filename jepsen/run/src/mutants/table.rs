@@ -484,6 +484,11 @@ const OWN: &[Mutant] = &[
         "A node's history misses its change to a system whose list the cluster has",
         &["inventory.current"],
     ),
+    key(
+        ("K5", "evicted-retry-applied"),
+        "A node's retry is applied again once its reply is evicted",
+        &["registry.late-retry"],
+    ),
     notify(
         ("W1", "acknowledged-before-sent"),
         "The leader removes a message from the outbox before the receiver has accepted it",

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palyra_platform as platform;
 use palyra_replica::{Committed, ProposeError, ReadError, View};
-use palyra_state::{Envelope, Id, Reject, Reply};
+use palyra_state::{Code, Envelope, Id, Reject, Reply};
 
 use super::Cluster;
 use crate::breaks::Break;
@@ -103,6 +103,8 @@ impl Cluster {
                     let outcome = match &reply {
                         Ok(reply) if changes_nothing(reply) => Outcome::Quiet(index),
                         Ok(_) => Outcome::Ok(index),
+                        // An earlier attempt may have been applied before its reply was evicted.
+                        Err(reject) if reject.kind() == Code::RequestTooOld => Outcome::Unknown,
                         Err(_) => {
                             self.world.reach("command-refused");
                             Outcome::Refused
