@@ -17,6 +17,7 @@ use crate::Replica;
 use crate::net::isolation::{self, IsolatingTransport, Isolation};
 use crate::net::peer::{Method, PeerError, PeerTransport, Refusal};
 use crate::raft::types::{Membership, Metrics, TypeConfig};
+use crate::request::rounds::Rounds;
 use crate::safety::freshness::Freshness;
 use crate::safety::log_clock::LogClock;
 use crate::store::meta::Identity;
@@ -56,6 +57,7 @@ pub(crate) struct Links {
     pub(crate) transport: Arc<dyn PeerTransport>,
     pub(super) isolation: Isolation,
     pub(crate) freshness: Freshness,
+    pub(crate) rounds: Rounds,
     pub(crate) clock: Arc<LogClock>,
     /// The maximum bytes of keys and values in one snapshot chunk.
     pub(crate) chunk_bytes: usize,
@@ -81,6 +83,7 @@ impl Links {
             }),
             isolation,
             freshness: Freshness::new(),
+            rounds: Rounds::default(),
             clock,
             chunk_bytes,
             applied,

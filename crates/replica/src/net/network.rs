@@ -3,7 +3,7 @@
 //! openraft sets no timeout on append streams or snapshots, and polls a stream to its end before it sends the next
 //! heartbeat. So every wait here has a limit, except for an idle stream's wait for its next request. Every failure is
 //! reported as `Unreachable`, because openraft retries other errors without backoff. Invariants: a failed vote request
-//! never counts as granted; responses are matched to requests by order alone; a replica never connects to itself.
+//! never counts as granted; responses are matched to the sent requests by order alone; a replica never connects to itself.
 
 mod outgoing;
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, Stream, StreamExt};
+use futures::stream::{self, BoxStream, Fuse, Stream, StreamExt};
 use openraft::errors::{RPCError, Unreachable};
 use openraft::network::{
     Backoff, NetBackoff, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
@@ -49,6 +49,8 @@ const TIMELY_BYTES: usize = 50_000;
 /// A leader stops sending heartbeats while one disk write takes longer than this. It cannot complete writes, and its
 /// heartbeats would prevent the election of another leader.
 const DISK_STALL: Duration = Duration::from_millis(500);
+/// The longest wait for entries that are about to be appended, in case Raft refuses them.
+const NEXT_ROUND: Duration = Duration::from_millis(5);
 /// How long setting up a stream may take: dialling the peer's address, then its fallback, and one round trip.
 const SETUP: Duration = Duration::from_secs(5);
 /// Initial backoff for an unreachable peer. Doubles up to [`BACKOFF_MAX_MS`].
@@ -232,6 +234,7 @@ impl Links {
         let lost = |what: &str| PeerError::Lost(format!("replica {to}: {what}"));
         let reply = wire::AppendReply::decode(body).map_err(|error| lost(&error.to_string()))?;
         let sent = flight.pop().ok_or_else(|| lost("a response without a request"))?;
+        self.rounds.note_round_trip(to, sent.at.elapsed());
         let result = match reply.result.ok_or_else(|| lost("an empty response"))? {
             append_reply::Result::Matched(matched) => Ok(codec::to_maybe_log_id(matched.log_id.as_ref())),
             // The peer protocol has no conflict hints, so openraft searches for the last matching entry.
@@ -257,17 +260,35 @@ impl Links {
 
 /// The encoded requests of an append stream, until openraft has no more or the disk stays stalled for `idle`.
 struct Requests<S> {
-    input: S,
+    input: Fuse<S>,
     links: Arc<Links>,
     log: LogStore,
     to: u64,
+    /// How many queued commands had entered a round when this stream last carried entries. `None` before that.
+    taken: Option<u64>,
     flight: Arc<InFlight>,
     idle: Duration,
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Requests<S> {
+    /// Returns the next request. One that only has a new commit index is left out if a round is about to carry that.
+    async fn next_request(&mut self) -> Option<AppendEntriesRequest<TypeConfig>> {
+        let mut request = self.input.next().await?;
+        let rounds = &self.links.rounds;
+        if request.entries.is_empty()
+            && self.taken.is_some_and(|taken| rounds.has_more_than(taken))
+            && let Ok(Some(next)) = platform::timeout(NEXT_ROUND, self.input.next()).await
+        {
+            request = next;
+        }
+        if !request.entries.is_empty() {
+            self.taken = Some(rounds.taken());
+        }
+        Some(request)
+    }
+
     async fn next(mut self) -> Option<(Bytes, Self)> {
-        let Some(request) = self.input.next().await else {
+        let Some(request) = self.next_request().await else {
             self.flight.end(End::Complete);
             return None;
         };
@@ -349,7 +370,8 @@ impl NetStreamAppend<TypeConfig> for Client {
         // The transport reads the requests in a task of its own. openraft ends `input` when it drops the responses,
         // which stops that task.
         let requests = Requests {
-            input,
+            input: input.fuse(),
+            taken: None,
             links: self.links.clone(),
             log: self.log.clone(),
             to: self.to,

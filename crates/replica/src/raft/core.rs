@@ -247,6 +247,11 @@ impl Core {
 
 /// Waits for Raft to stop, then aborts the process unless the stop was requested.
 pub(crate) async fn guard(core: std::sync::Weak<Core>, metrics: MetricsReceiver) {
+    let Some(mut roles) = core.upgrade().map(|core| core.raft.server_metrics()) else {
+        return;
+    };
+    // This channel closes with Raft's core task too, but does not wake its receiver after every message.
+    while roles.changed().await.is_ok() {}
     let why = end_of(metrics).await;
     // If the replica was dropped, Raft is expected to stop.
     if let Some(core) = core.upgrade() {

@@ -15,6 +15,7 @@ use openraft::alias;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use palyra_platform as platform;
 use palyra_state::{Reject, Reply};
+use tokio::sync::oneshot;
 
 /// The payload of a log entry: the encoded command and the leader's timestamp.
 #[derive(Clone, PartialEq, Eq)]
@@ -58,7 +59,39 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = openraft::EmptyNode,
         AsyncRuntime = Runtime,
+        Responder<T> = Responder<T>,
 );
+
+/// Passes the result of one entry to its proposer.
+pub(crate) struct Responder<T> {
+    result: oneshot::Sender<T>,
+    uncommitted: Option<oneshot::Sender<()>>,
+}
+
+impl<T> Responder<T> {
+    pub(crate) fn new(result: oneshot::Sender<T>) -> Responder<T> {
+        Responder {
+            result,
+            uncommitted: None,
+        }
+    }
+
+    /// Closes this channel when the entry commits, which is before it is applied, or when Raft gives it up.
+    pub(crate) fn close_on_commit(&mut self, uncommitted: oneshot::Sender<()>) {
+        self.uncommitted = Some(uncommitted);
+    }
+}
+
+impl<T: OptionalSend + 'static> openraft::raft::responder::Responder<TypeConfig, T> for Responder<T> {
+    fn on_commit(&mut self, _: LogId) {
+        self.uncommitted = None;
+    }
+
+    fn on_complete(self, result: T) {
+        // The proposer may have reached its deadline.
+        let _ = self.result.send(result);
+    }
+}
 
 pub(crate) type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 pub(crate) type Entry = alias::EntryOf<TypeConfig>;

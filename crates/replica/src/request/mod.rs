@@ -5,3 +5,4 @@ pub(crate) mod forward_session;
 pub(crate) mod forwarder;
 pub(crate) mod propose;
 pub(crate) mod read;
+pub(crate) mod rounds;

@@ -4,10 +4,11 @@
 //! request id, which the state machine deduplicates. So a lost response is retried until the deadline, and only then is
 //! the outcome unknown. Invariant: [`ProposeError::Unavailable`] means that no replica appended the command.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::errors::{ClientWriteError, RaftError};
+use openraft::errors::ClientWriteError;
 use palyra_platform as platform;
 use palyra_platform::trace::{Kind, Span};
 use palyra_proto::peer::v1 as wire;
@@ -18,6 +19,7 @@ use wire::propose_response::Outcome;
 use crate::net::peer::{Method, PeerError, Refusal};
 use crate::raft::core::Core;
 use crate::raft::types::{Decided, LogCommand};
+use crate::request::rounds::Turn;
 use crate::store::codec;
 
 /// Delay before retrying a command, unless the leader changes sooner.
@@ -69,13 +71,14 @@ pub(crate) enum Attempt {
     /// The command was not appended. Holds the leader hint, if any.
     NotLeader(Option<u64>),
     Unknown,
+    /// Raft has stopped, perhaps after it had appended the command.
     Stopped,
 }
 
 impl Core {
     /// Proposes a command, retrying until it gets a reply or `limit` elapses.
     pub(crate) async fn propose(
-        &self,
+        self: &Arc<Self>,
         envelope: &Envelope,
         limit: Duration,
     ) -> Result<Committed, ProposeError> {
@@ -104,7 +107,7 @@ impl Core {
                     unavailable()
                 });
             }
-            match self.attempt(&bytes, left).await {
+            match self.attempt(&bytes, Turn::of(envelope), left).await {
                 Attempt::Done { index, answer } => {
                     return Ok(Committed {
                         index,
@@ -114,7 +117,8 @@ impl Core {
                 }
                 // Mutant (deliberate bug): a lost response is treated as a rejection.
                 Attempt::Unknown => ambiguous = !palyra_fault::planted("unknown-told-as-refused"),
-                Attempt::NotLeader(_) | Attempt::Stopped => {}
+                Attempt::Stopped => ambiguous = true,
+                Attempt::NotLeader(_) => {}
             }
             self.changed(RETRY.min(end.saturating_duration_since(platform::now())))
                 .await;
@@ -122,12 +126,12 @@ impl Core {
     }
 
     /// Makes one attempt: appends locally if this replica leads, otherwise forwards to the known leader.
-    async fn attempt(&self, bytes: &Bytes, left: Duration) -> Attempt {
+    async fn attempt(self: &Arc<Self>, bytes: &Bytes, turn: Turn, left: Duration) -> Attempt {
         match self.leader() {
             None => Attempt::NotLeader(None),
             Some((_, true)) => {
                 let _span = Span::child("raft.commit", Kind::Internal);
-                let attempt = platform::timeout(left, self.propose_here(bytes.clone())).await;
+                let attempt = platform::timeout(left, self.propose_here(bytes.clone(), turn)).await;
                 // The outcome is unknown after a timeout, because the entry may already be in the log.
                 attempt.unwrap_or(Attempt::Unknown)
             }
@@ -148,25 +152,18 @@ impl Core {
     }
 
     /// Appends a command if this replica leads, and rejects it otherwise. Never forwards.
-    pub(crate) async fn propose_here(&self, bytes: Bytes) -> Attempt {
+    pub(crate) async fn propose_here(self: &Arc<Self>, bytes: Bytes, turn: Turn) -> Attempt {
         if bytes.len() > limits::ENVELOPE_MAX {
             return Attempt::NotLeader(None);
         }
-        let command = LogCommand {
-            at_ms: self
-                .machine
-                .clock()
-                .stamp(platform::wall_ms(), platform::boot_ms()),
-            bytes,
-        };
-        if let Some(early) = self.answer_early(&command) {
+        if let Some(early) = self.answer_early(&bytes) {
             return early;
         }
         platform::io_point("propose.append").await;
-        let written = self.raft.client_write(command).await;
+        let written = self.write(bytes, turn).await;
         platform::io_point("propose.appended").await;
         match written {
-            Ok(written) => match written.data.0 {
+            Some(Ok(written)) => match written.data.0 {
                 Some(answer) => Attempt::Done {
                     index: written.log_id.index,
                     answer,
@@ -174,33 +171,38 @@ impl Core {
                 None => Attempt::Unknown,
             },
             // Match each error explicitly: openraft's helper treats a discarded entry as never appended.
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
+            Some(Err(ClientWriteError::ForwardToLeader(to))) => {
                 Attempt::NotLeader(to.leader_id.filter(|leader| *leader != self.me()))
             }
-            Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Attempt::Unknown,
-            Err(RaftError::APIError(
-                ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_),
+            Some(Err(
+                ClientWriteError::LogEntryDiscarded(_)
+                | ClientWriteError::ChangeMembershipError(_)
+                | ClientWriteError::PreconditionFailed(_),
             )) => Attempt::Unknown,
-            Err(RaftError::Fatal(fatal)) => {
-                self.raft_died(&fatal);
-                Attempt::Stopped
-            }
+            None => Attempt::Stopped,
         }
     }
 
     /// Mutant (deliberate bug): the leader acknowledges a job submission before committing it.
-    fn answer_early(&self, command: &LogCommand) -> Option<Attempt> {
+    fn answer_early(&self, bytes: &Bytes) -> Option<Attempt> {
         if !palyra_fault::planted("ok-before-commit") {
             return None;
         }
-        let envelope = palyra_state::decode(&command.bytes).ok()?;
+        let envelope = palyra_state::decode(bytes).ok()?;
         let Command::Dispatch(dispatch::Command {
             action: Some(dispatch::Action::Submit(submit)),
         }) = envelope.command
         else {
             return None;
         };
-        let (raft, command) = (self.raft.clone(), command.clone());
+        let raft = self.raft.clone();
+        let command = LogCommand {
+            at_ms: self
+                .machine
+                .clock()
+                .stamp(platform::wall_ms(), platform::boot_ms()),
+            bytes: bytes.clone(),
+        };
         platform::spawn(async move { drop(raft.client_write(command).await) }).detach();
         let submitted = Submitted {
             dispatch_id: submit.dispatch_id,
