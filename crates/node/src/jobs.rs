@@ -38,6 +38,8 @@ use crate::jobs::ledger::{Ledger, MAX_HELD};
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// The delay before resending a result after a retryable error.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// How long the acknowledgement of a job waits. A result within this time takes its place.
+const ACK_AFTER: Duration = Duration::from_secs(1);
 /// The maximum total bytes of input held by running and waiting jobs.
 const MAX_INPUT: usize = 64 << 20;
 /// The minimum interval between batches of a program's output.
@@ -64,6 +66,8 @@ struct Running {
     waiting: Option<String>,
     /// Whether the job goes on without the agent, and so must not delay the agent's shutdown.
     is_detached: bool,
+    /// When to acknowledge the job. `None` once that is done.
+    ack_at: Option<Instant>,
     input: usize,
     output: Arc<Output>,
     /// When to send the pending output. `None` if there is none.
@@ -222,7 +226,7 @@ impl Jobs {
         let (task, stopped) = self.hold(assignment);
         self.tasks
             .spawn(Arc::clone(&self.executor).perform(task, stopped));
-        vec![ack]
+        Vec::new()
     }
 
     /// Takes over the jobs that an earlier agent gave to the root runner. Call it before the first session.
@@ -272,6 +276,7 @@ impl Jobs {
             attempt: assignment.attempt,
             waiting: None,
             is_detached: false,
+            ack_at: Some(Instant::now() + ACK_AFTER),
             input,
             output,
             output_at: None,
@@ -435,11 +440,19 @@ impl Jobs {
         }
     }
 
-    /// Returns the results to resend and the output that is due.
+    /// Returns the results to resend, and the acknowledgements and the output that are due.
     pub(crate) fn overdue(&mut self, now: Instant) -> Vec<Body> {
         let epoch = self.epoch;
         let mut send = Vec::new();
-        for state in self.held.values_mut() {
+        for (id, state) in &mut self.held {
+            if let State::Running(running) = state
+                && running.ack_at.take_if(|at| *at <= now).is_some()
+            {
+                send.push(Body::Ack(wire::Ack {
+                    dispatch_id: id.clone(),
+                    epoch,
+                }));
+            }
             match state {
                 State::Finished { result, again_at } if *again_at <= now => {
                     *again_at = now + palyra_client::link::stretch(ANSWER_WITHIN);
@@ -454,11 +467,11 @@ impl Jobs {
         send
     }
 
-    /// The time when the next result resend or output batch is due, or `None` if nothing is pending.
+    /// The time when [`Jobs::overdue`] has the next message, or `None` if nothing is pending.
     pub(crate) fn next_overdue(&self) -> Option<Instant> {
         let due = |state: &State| match state {
             State::Finished { again_at, .. } => Some(*again_at),
-            State::Running(running) => running.output_at,
+            State::Running(running) => running.output_at.into_iter().chain(running.ack_at).min(),
         };
         self.held.values().filter_map(due).min()
     }

@@ -35,6 +35,18 @@ pub const PACKAGES_LIST: &str = "packages.list";
 /// The first line of a result of [`LOGS_READ`] for a unit that a bundle has opened, and that the machine's owner does
 /// not list. Replicas recognise stored results by it, so it must never change.
 pub const RESTRICTED_LOG: &str = "-- this log is for operators and admins only --";
+/// The built-in and standard capabilities that only read, and so cannot cut a machine off.
+pub const QUERIES: [&str; 9] = [
+    "echo",
+    "system.health",
+    "system.identity",
+    FILE_GET,
+    LOGS_READ,
+    "service.status",
+    PACKAGES_LIST,
+    "packages.version",
+    "packages.updates",
+];
 /// The capabilities whose jobs cannot undo each other, whatever their inputs are.
 pub const UNORDERED: [&str; 5] = [
     FILE_GET,

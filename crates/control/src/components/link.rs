@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use palyra_platform::Instant;
 use palyra_proto::node::v1::{LinkInfo, LinkUsage};
+use palyra_state::Id;
 
 use crate::base::convert::millis;
 use crate::base::limits::Timings;
@@ -16,7 +17,10 @@ use crate::base::limits::Timings;
 /// How late a message from an idle or metered node may be. TCP may resend only 20 s after an outage of 20 s.
 const OUTAGE: Duration = Duration::from_secs(40);
 /// How long the fixed timeout applies after a job's start or end, because the job may have cut its machine off.
+/// A query cannot do that, so it is watched only until its result arrives.
 const WATCHED: Duration = Duration::from_secs(60);
+/// The most queries that a link tracks. Further ones count as changes.
+const OPEN_QUERIES: usize = 64;
 /// The round trips that every timeout allows for retransmissions.
 const ROUND_TRIPS: u32 = 8;
 /// The longest round trip that lengthens a timeout, in milliseconds.
@@ -32,6 +36,16 @@ enum Kind {
     Metered,
 }
 
+/// A message that makes the replica watch a node more closely.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum JobEvent {
+    /// A job that may change the machine is being sent.
+    ChangeSent,
+    /// A job that only reads is being sent.
+    QuerySent(Id),
+    ResultArrived(Id),
+}
+
 /// The link of one session.
 #[derive(Debug)]
 pub(crate) struct Link {
@@ -42,6 +56,10 @@ pub(crate) struct Link {
     usage: LinkUsage,
     /// When a job last started or ended. On a metered link: when the oldest unacknowledged job was sent.
     pub(crate) job_at: Option<Instant>,
+    /// When a job that is not a query last started or ended.
+    change_at: Option<Instant>,
+    /// The queries that were sent, and have no result yet.
+    open_queries: Vec<Id>,
 }
 
 impl Link {
@@ -61,6 +79,8 @@ impl Link {
             is_lenient: longest.is_some(),
             usage,
             job_at: None,
+            change_at: None,
+            open_queries: Vec::new(),
         })
     }
 
@@ -85,7 +105,12 @@ impl Link {
     }
 
     /// Records that a job was sent or its result accepted. Returns whether that shortens [`Link::patience`].
-    pub(crate) fn job(&mut self, is_sent: bool, silence: Duration, now: Instant) -> bool {
+    pub(crate) fn job(&mut self, event: JobEvent, silence: Duration, now: Instant) -> bool {
+        if self.kind == Kind::Standard && self.track_queries(event, now) {
+            self.job_at = self.change_at;
+            return false;
+        }
+        let is_sent = !matches!(event, JobEvent::ResultArrived(_));
         let since_job = self.job_at.map(|at| now.saturating_duration_since(at));
         let shortens = match self.kind {
             Kind::Standard => since_job.is_none_or(|since| since >= WATCHED),
@@ -95,6 +120,27 @@ impl Link {
             self.job_at = Some(now);
         }
         shortens && self.is_lenient
+    }
+
+    /// Returns whether the event is the result of the last open query.
+    fn track_queries(&mut self, event: JobEvent, now: Instant) -> bool {
+        match event {
+            JobEvent::QuerySent(id) if self.open_queries.len() < OPEN_QUERIES => self.open_queries.push(id),
+            JobEvent::ResultArrived(id) if self.open_queries.contains(&id) => {
+                self.open_queries.retain(|open| *open != id);
+                return self.open_queries.is_empty();
+            }
+            _ => self.change_at = Some(now),
+        }
+        false
+    }
+
+    /// Whether the node may return to its idle heartbeat interval.
+    pub(crate) fn may_rest(&self, now: Instant) -> bool {
+        let is_watched = self
+            .job_at
+            .is_some_and(|at| now.saturating_duration_since(at) < WATCHED);
+        self.kind == Kind::Standard && self.is_lenient && !is_watched
     }
 
     /// Stores the node's new figures, and adds the bytes since its last report to `totals`.
@@ -175,19 +221,51 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn query_is_watched_until_its_result_and_ends_no_other_watch() {
+        let timings = Timings::default();
+        let start = palyra_platform::now();
+        let mut link = Link::grant(&timings, "standard", secs(600), LinkUsage::default()).unwrap();
+        let mut after = |event, seconds| {
+            let now = start + secs(seconds);
+            link.job(event, Duration::ZERO, now);
+            (
+                link.patience(&timings, Duration::ZERO, now).as_secs(),
+                link.may_rest(now),
+            )
+        };
+        let [first, second, unknown] = [1, 2, 3].map(|number| Id::from_bytes([number; 16]));
+        assert_eq!(after(JobEvent::QuerySent(first), 0), (7, false));
+        assert_eq!(after(JobEvent::QuerySent(second), 0), (7, false));
+        assert_eq!(after(JobEvent::ResultArrived(first), 1), (7, false));
+        assert_eq!(after(JobEvent::ResultArrived(second), 1), (45, true));
+
+        assert_eq!(after(JobEvent::ResultArrived(unknown), 2), (7, false));
+        after(JobEvent::QuerySent(first), 3);
+        assert_eq!(after(JobEvent::ResultArrived(first), 61), (7, false));
+        after(JobEvent::QuerySent(second), 61);
+        assert_eq!(after(JobEvent::ResultArrived(second), 62), (45, true));
+    }
+
+    #[tokio::test]
     async fn job_shortens_the_silence_that_is_allowed() {
         let (timings, now) = (Timings::default(), palyra_platform::now());
         let link = |kind| Link::grant(&timings, kind, secs(600), LinkUsage::default()).unwrap();
         let mut standard = link("standard");
-        assert!(standard.job(true, secs(1), now));
-        assert!(!standard.job(false, secs(0), now + secs(10)));
+        assert!(standard.job(JobEvent::ChangeSent, secs(1), now));
+        assert!(!standard.job(JobEvent::ResultArrived(Id::ZERO), secs(0), now + secs(10)));
         assert_eq!(standard.patience(&timings, secs(1), now + secs(69)), secs(7));
         assert_eq!(standard.patience(&timings, secs(1), now + secs(70)), secs(45));
 
         let mut metered = link("metered");
-        assert!(!metered.job(false, secs(40), now), "a result needs no answer");
-        assert!(metered.job(true, secs(40), now));
-        assert!(!metered.job(true, secs(45), now + secs(5)), "the oldest counts");
+        assert!(
+            !metered.job(JobEvent::ResultArrived(Id::ZERO), secs(40), now),
+            "a result needs no answer"
+        );
+        assert!(metered.job(JobEvent::ChangeSent, secs(40), now));
+        assert!(
+            !metered.job(JobEvent::ChangeSent, secs(45), now + secs(5)),
+            "the oldest counts"
+        );
         assert_eq!(metered.patience(&timings, secs(50), now + secs(10)), secs(80));
         assert_eq!(
             metered.patience(&timings, secs(9), now + secs(10)),

@@ -146,6 +146,8 @@ pub struct ResultAnswer {
     pub retry: bool,
     /// The result was only recorded, because the dispatch had already ended.
     pub late: bool,
+    /// Whether the node may return to its idle heartbeat interval.
+    pub may_rest: bool,
 }
 
 /// The response to a registration sent in a session.

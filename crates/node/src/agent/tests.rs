@@ -79,7 +79,6 @@ async fn agent_connects_and_runs_an_assigned_job() {
     let mut session = replica.session().await;
     assert_eq!(session.attach(7, vec![]).await, Vec::<String>::new());
     session.assign("A", "echo", 7).await;
-    assert!(matches!(session.hear().await, Body::Ack(ack) if ack.dispatch_id == "A" && ack.epoch == 7));
     let result = session.hear_result().await;
     assert_eq!(
         (result.outcome.as_str(), &result.payload[..], result.epoch),
@@ -108,7 +107,7 @@ async fn job_survives_failover_to_another_replica() {
         .attach(7, vec![first.endpoint(1), second.endpoint(2)])
         .await;
     session.assign("A", "slow", 7).await;
-    assert!(matches!(session.hear().await, Body::Ack(_)));
+    assert!(matches!(session.hear().await, Body::Ack(ack) if ack.dispatch_id == "A" && ack.epoch == 7));
     first.task.abort();
     drop(session);
     drop(first);

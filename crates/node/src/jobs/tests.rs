@@ -97,7 +97,13 @@ fn runs(path: &Path) -> usize {
 async fn redelivered_job_resends_its_result_without_running_again() {
     let mut bench = bench(&entry("count", "echo x >> runs; echo 1", ""));
     bench.jobs.attached(7);
-    assert_eq!(bench.jobs.assign(assignment("A", "count")).len(), 1);
+    assert!(
+        bench.jobs.assign(assignment("A", "count")).is_empty(),
+        "a quick result needs no Ack"
+    );
+    let late = Instant::now() + ACK_AFTER;
+    assert!(matches!(bench.jobs.overdue(late)[..], [Body::Ack(_)]));
+    assert!(bench.jobs.overdue(late).is_empty());
     assert_eq!(
         bench.jobs.assign(assignment("A", "count")).len(),
         1,
@@ -230,7 +236,10 @@ async fn new_attempt_reruns_a_job_only_if_the_previous_attempt_failed() {
         2,
         "the same again: its result again"
     );
-    assert_eq!(bench.jobs.assign(attempt("A", "fails", 2)).len(), 1, "begun anew");
+    assert!(
+        bench.jobs.assign(attempt("A", "fails", 2)).is_empty(),
+        "begun anew"
+    );
     assert_eq!(result_of(&mut bench).await.attempt, 2);
     assert_eq!(runs(&bench.dir.path().join("runs")), 2);
     // The control plane presumed attempt 1 lost, but it is still running.
@@ -415,7 +424,7 @@ async fn node_rejects_jobs_beyond_its_limits_on_job_count_and_input_size() {
         bench.jobs.assign(wire::Assignment { dispatch_id, ..rest })
     };
     for id in 0..room {
-        assert_eq!(give(&mut bench, id, large()).len(), 1);
+        assert!(give(&mut bench, id, large()).is_empty());
     }
     let sent = give(&mut bench, room, large());
     assert!(matches!(&sent[1], Body::Result(r) if r.error_code == "node_full"));
@@ -424,7 +433,7 @@ async fn node_rejects_jobs_beyond_its_limits_on_job_count_and_input_size() {
             payload: "".into(),
             ..assignment("", "ask")
         };
-        assert_eq!(give(&mut bench, id, small).len(), 1);
+        assert!(give(&mut bench, id, small).is_empty());
     }
     for id in MAX_HELD..MAX_HELD + 5 {
         let sent = give(&mut bench, id, assignment("", "ask"));

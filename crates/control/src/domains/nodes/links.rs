@@ -6,7 +6,7 @@ use palyra_platform as platform;
 use palyra_proto::node::v1 as wire;
 
 use crate::base::convert::millis;
-use crate::components::link::Link;
+use crate::components::link::{JobEvent, Link};
 use crate::components::registry::{Entry, Transport};
 use crate::control::Control;
 use crate::domains::nodes::sessions::Session;
@@ -54,9 +54,9 @@ impl Control {
     }
 
     /// Watches a node more closely, because a job is being sent to it or its result has arrived.
-    pub(crate) fn watch_job(&self, entry: &Entry, is_sent: bool) {
+    pub(crate) fn watch_job(&self, entry: &Entry, event: JobEvent) {
         let (silence, now) = (entry.unheard_for(), platform::now());
-        let shortens = (entry.link.lock().as_mut()).is_some_and(|link| link.job(is_sent, silence, now));
+        let shortens = (entry.link.lock().as_mut()).is_some_and(|link| link.job(event, silence, now));
         if shortens {
             self.registry().look_again(entry, now);
         }

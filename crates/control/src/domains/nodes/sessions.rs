@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 
 use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
+use crate::components::link::JobEvent;
 use crate::components::outbox::{End, Failed, RegisterAnswer, ResultAnswer, Waiting};
 use crate::components::outputs::Output;
 use crate::components::polled::Parked;
@@ -392,7 +393,8 @@ impl Session {
 
     async fn complete(&self, caller: Caller, completion: Completion) -> Result<(), Error> {
         let dispatch_id = crate::base::selector::parse_id("dispatch_id", &completion.dispatch_id)?;
-        self.control.watch_job(&self.entry, false);
+        self.control
+            .watch_job(&self.entry, JobEvent::ResultArrived(dispatch_id));
         let checked = self.control.check_completion(completion);
         let sender = || Sender::Session {
             entry: Arc::clone(&self.entry),
@@ -496,6 +498,7 @@ pub(crate) fn result_answer(dispatch_id: Id, outcome: &Result<bool, Error>) -> R
         error_message: error.map(ToString::to_string).unwrap_or_default(),
         retry: error.is_some_and(|error| error.is_retryable() || is_rebinding(error)),
         late: matches!(outcome, Ok(true)),
+        may_rest: false,
     }
 }
 

@@ -138,6 +138,7 @@ impl<'a> Line<'a> {
                 }
             }
             Some(Heard::Assignment(_)) => self.pulse.worked(now),
+            Some(Heard::Result(answer)) => self.pulse.result_answered(answer.may_rest, now),
             Some(Heard::MoveOffer(offer)) => self.moving.offered(agent, self.replica, offer.replica_id),
             Some(Heard::Goodbye(goodbye)) => self.was_missed = goodbye.code == "silent",
             _ => {}

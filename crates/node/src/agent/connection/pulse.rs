@@ -69,6 +69,8 @@ pub(crate) struct Pulse {
     pub(crate) terms: Terms,
     sequence: u64,
     beat_at: Instant,
+    /// When the next heartbeat would be due without any job.
+    idle_beat_at: Instant,
     active_until: Instant,
     /// When the first heartbeat after the replica's last message was sent.
     asked_at: Option<Instant>,
@@ -83,6 +85,7 @@ impl Pulse {
             terms,
             sequence: 0,
             beat_at: now,
+            idle_beat_at: now,
             active_until: now,
             asked_at: None,
             timed: None,
@@ -108,6 +111,16 @@ impl Pulse {
         }
         if !self.terms.is_metered && self.terms.interval <= IDLE_INTERVAL {
             self.active_until = now + ACTIVE;
+        }
+    }
+
+    /// Records the answer to a result. The replica says in it whether it still expects fast heartbeats.
+    pub(crate) fn result_answered(&mut self, may_rest: bool, now: Instant) {
+        if may_rest {
+            self.active_until = now;
+            self.beat_at = self.idle_beat_at;
+        } else if !self.terms.is_metered {
+            self.worked(now);
         }
     }
 
@@ -154,6 +167,7 @@ impl Pulse {
         }
         self.sequence += 1;
         self.beat_at = now + self.interval(now);
+        self.idle_beat_at = now + self.terms.interval;
         self.asked_at.get_or_insert(now);
         self.timed.get_or_insert((self.sequence, now));
         Step::Beat(self.sequence)
@@ -212,6 +226,16 @@ mod tests {
         assert_eq!(with(|it| it.interval *= 12), (Some(9_000), 45_000));
         assert_eq!(with(|it| it.is_metered = true), (None, 45_000));
         assert_eq!(with(|it| it.may_hold = false), (None, 4_000));
+    }
+
+    #[test]
+    fn fast_heartbeats_end_when_the_replica_says_so() {
+        let mut pulse = Pulse::new(standard(), Instant::now());
+        pulse.worked(pulse.due());
+        pulse.result_answered(true, pulse.due());
+        assert_eq!(beats(&mut pulse, Duration::from_secs(60)), 12);
+        pulse.result_answered(false, pulse.due());
+        assert_eq!(beats(&mut pulse, Duration::from_secs(60)), 30);
     }
 
     #[test]

@@ -418,5 +418,6 @@ fn result_answer(answer: ResultAnswer) -> wire::ResultAnswer {
         error_message: answer.error_message,
         retry: answer.retry,
         late: answer.late,
+        may_rest: answer.may_rest,
     }
 }

@@ -1,8 +1,10 @@
 //! Turns the items in a session's outbox into the messages that its node gets.
 
+use palyra_state::names::QUERIES;
 use palyra_state::{Feature, Id, cluster, dispatch};
 
 use super::Outgoing;
+use crate::components::link::JobEvent;
 use crate::components::outbox::{Assignment, Outbound, Taken, Waiting};
 use crate::components::registry::Entry;
 use crate::control::Control;
@@ -44,7 +46,12 @@ impl Control {
             Taken::Message(Waiting::Heartbeat(sequence)) => {
                 Unpacked::Message(Outbound::Heartbeat { sequence })
             }
-            Taken::Message(Waiting::Result(answer)) => Unpacked::Message(Outbound::Result(answer)),
+            Taken::Message(Waiting::Result(mut answer)) => {
+                // Decided here, so that it is in the same order as the assignments.
+                let now = palyra_platform::now();
+                answer.may_rest = entry.link.lock().as_ref().is_some_and(|link| link.may_rest(now));
+                Unpacked::Message(Outbound::Result(answer))
+            }
             Taken::Message(Waiting::Registered(answer)) => Unpacked::Message(Outbound::Registered(answer)),
             Taken::Message(Waiting::Trust) => Unpacked::Message(Outbound::Trust(self.trust_update())),
             Taken::Message(Waiting::Cancel {
@@ -89,7 +96,12 @@ impl Control {
         if open.state().is_terminal() || open.state() == dispatch::State::Cancelling {
             return None;
         }
-        self.watch_job(entry, true);
+        let event = if QUERIES.contains(&open.capability.as_str()) {
+            JobEvent::QuerySent(id)
+        } else {
+            JobEvent::ChangeSent
+        };
+        self.watch_job(entry, event);
         Some(Assignment {
             files: crate::base::files::of_open(&view, &open),
             configuration: self.configuration(&view, &open),
