@@ -61,11 +61,12 @@ Examples:
   palyra-bench fleet --nodes 10000 --dir /var/tmp/palyra-fleet
   palyra-bench -o json fleet --nodes 200 --steady 20
   palyra-bench storm --nodes 25000
+  palyra-bench command --nodes 10000 --against /opt/palyra-old/bin
   palyra-bench sessions --nodes 10000 --against /opt/palyra-old/bin
   palyra-bench failover --kills 50 --transfers 50
   palyra-bench revoke --count 100 --partitioned 20
   palyra-bench feed --hops 200
-  palyra-bench write --against etcd --clients 1,64,256 --seconds 10 --rounds 3
+  palyra-bench write --against etcd --calls --fill --clients 1,64,256 --seconds 10 --rounds 3
   palyra-bench read --linearizable --against etcd --clients 256
   palyra-bench takeover --against etcd --kills 20 --transfers 20
   palyra-bench growth --nodes 1000,100000,1000000 --against etcd --dir /var/tmp/palyra-growth
@@ -99,6 +100,9 @@ enum Command {
     Fleet(fleet::Args),
     /// Measure how a large fleet recovers from a lost replica, a rolling restart and a restart of all replicas
     Storm(storm::Args),
+    /// Measure one command on every node of a large fleet, and the idle fleet, compared with another build
+    #[command(name = "command")]
+    OnAllNodes(storm::command::Args),
     #[command(hide = true)]
     Host(sim::host::Args),
     /// Measure a replica's memory and CPU time for each idle session, compared with another build
@@ -221,6 +225,7 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Heartbeat(args) => Box::pin(heartbeat::run(args, keep)).await,
         Command::Takeover(args) => Box::pin(takeover::run(args, keep)).await,
         Command::Dispatch(args) => Box::pin(dispatch::run(args, keep)).await,
+        Command::OnAllNodes(args) => Box::pin(storm::command::run(args, keep)).await,
         Command::Rollout(args) => Box::pin(rollout::run(args, keep)).await,
         Command::Deployment(args) => Box::pin(rollout::deployment::run(args, keep)).await,
         Command::Salt(args) => Box::pin(salt::run(args, keep)).await,

@@ -48,9 +48,9 @@ impl Args {
     fn lines(&self) -> Vec<Vec<String>> {
         let rounds = format!("--seconds {} --rounds {}", self.seconds, self.rounds);
         let beside = [
-            format!("write --clients 1,64,256,1024 {rounds}"),
-            format!("read --linearizable --clients 256 {rounds}"),
-            format!("read --linearizable --at followers --clients 256 {rounds}"),
+            format!("write --calls --fill --clients 1,64,256,1024 {rounds}"),
+            format!("read --calls --linearizable --clients 256 {rounds}"),
+            format!("read --calls --linearizable --at followers --clients 256 {rounds}"),
             format!("heartbeat --clients 256 {rounds}"),
             format!("takeover --kills {0} --transfers {0}", self.strikes),
             format!("growth --nodes {}", self.nodes),

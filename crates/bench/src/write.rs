@@ -2,19 +2,27 @@
 //! size.
 //!
 //! The clients are in [`crate::versus::record`] and the rounds in [`crate::versus`]. In both systems, connections are
-//! spread over all members, so two in three writes are forwarded to the leader. Each system is used as a busy client
-//! would use it: nodes write within their session, and etcd clients make one call per write.
+//! spread over all members, so two in three writes are forwarded to the leader. etcd's clients make one call per
+//! write. So do Palyra's with `--calls`, like the agent; otherwise they write within their session.
 
-use anyhow::Result;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
 use palyra_testkit::Settings;
 
-use crate::Keep;
 use crate::report::Report;
+use crate::versus::drive::{Client, round};
 use crate::versus::field::{Field, Peer};
 use crate::versus::{Compared, Shape, Target, tell_all};
+use crate::{Keep, say};
 
 /// Target: three times etcd's throughput, at half its p99.
 const WANTED: Target = Target { rate: 3.0, p99: 0.5 };
+
+/// The writes of `--fill`: more than the journal and the log keep.
+const FILL: u64 = 210_000;
+/// The connections of `--fill`. Each has four clients.
+const FILLERS: u32 = 64;
 
 /// Arguments of `palyra-bench write`.
 #[derive(Debug, clap::Args)]
@@ -28,6 +36,9 @@ pub(crate) struct Args {
     /// Use one call per write instead of the node's session
     #[arg(long)]
     calls: bool,
+    /// Write to both systems first, until the journal is trimmed and the log is purged as in an old cluster
+    #[arg(long)]
+    fill: bool,
     #[command(flatten)]
     shape: Shape,
 }
@@ -36,7 +47,11 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("write");
     let shape = &args.shape;
-    let field = Field::open(shape.most_connections(), args.against, Settings::new()).await?;
+    let nodes = shape.most_connections().max(if args.fill { FILLERS } else { 0 });
+    let field = Field::open(nodes, args.against, Settings::new()).await?;
+    if args.fill {
+        fill(&args, &field).await?;
+    }
     let mut compared = Vec::new();
     for clients in shape.clients.clone() {
         compared.push(one(&args, clients, &field).await?);
@@ -53,6 +68,31 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     }
     field.close(&mut report, &compared, keep).await?;
     Ok(report)
+}
+
+async fn fill(args: &Args, field: &Field) -> Result<()> {
+    say(&format!("filling the tables with {FILL} writes"));
+    let bytes = usize::try_from(args.bytes)?;
+    fill_with(field.writers(4 * FILLERS, FILLERS, bytes, true).await?).await?;
+    match field.putters(4 * FILLERS, FILLERS, bytes).await? {
+        Some(putters) => fill_with(putters).await,
+        None => Ok(()),
+    }
+}
+
+async fn fill_with<C: Client>(mut clients: Vec<C>) -> Result<()> {
+    let mut written = 0;
+    while written < FILL {
+        let (back, done) = round(clients, (Duration::ZERO, Duration::from_secs(5)), None).await?;
+        ensure!(
+            done.ops > 0,
+            "no write has succeeded: {}",
+            done.why.unwrap_or_default()
+        );
+        written += done.ops;
+        clients = back;
+    }
+    Ok(())
 }
 
 /// Runs all rounds for one client count.

@@ -44,6 +44,17 @@ fn small_fleet_rides_out_every_storm() {
 }
 
 #[test]
+#[ignore = "takes a minute: ./tests/run --full"]
+fn command_benchmark_reaches_every_node() {
+    let report = bench("command --nodes 60 --rounds 1 --after 0", &[0]);
+    let round = &report["rounds"][0];
+    assert!(
+        round["command_s"].as_f64() > Some(0.0) && round["offline"] == 0,
+        "{round}"
+    );
+}
+
+#[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
 fn sessions_benchmark_measures_both_transports() {
     let report = bench("sessions --nodes 20 --steady 1", &[0]);

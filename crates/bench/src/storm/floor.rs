@@ -1,4 +1,4 @@
-//! Measures the least that a node's return can cost: its handshake and the commit of its attach, on an idle cluster.
+//! Measures the least that a node's return can cost: its handshake and the commit of its attach, beside an idle fleet.
 
 use std::time::Duration;
 

@@ -3,7 +3,9 @@
 //! The nodes run the agent's own code. Each recovery is compared with a [`floor`] from the same run, while an
 //! operator revokes devices and runs jobs ([`probe`]). [`play`] makes the storms.
 
+pub(crate) mod command;
 mod floor;
+mod offline;
 mod play;
 mod probe;
 
@@ -51,15 +53,8 @@ pub(crate) struct Args {
         value_parser = clap::value_parser!(u32).range(30..=150_000)
     )]
     nodes: Vec<u32>,
-    /// Connect all nodes over QUIC. By default, most use gRPC, because QUIC is limited
-    #[arg(long)]
-    quic: bool,
-    /// Heartbeat interval, in seconds. Default: palyrad's default
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
-    heartbeat: Option<u64>,
-    /// The replicas' limits.connect_rate. Default: palyrad's default
-    #[arg(long, value_name = "NODES")]
-    connect_rate: Option<u32>,
+    #[command(flatten)]
+    conditions: Conditions,
     /// Play only these storms
     #[arg(long, value_enum, value_delimiter = ',', default_value = "rolling,lost,all")]
     only: Vec<Storm>,
@@ -71,7 +66,28 @@ pub(crate) struct Args {
     dir: Option<PathBuf>,
 }
 
-impl Args {
+/// The arguments that configure the replicas and the nodes of a large fleet.
+#[derive(Debug, clap::Args)]
+struct Conditions {
+    /// Connect all nodes over QUIC. By default, most use gRPC, because QUIC is limited
+    #[arg(long)]
+    quic: bool,
+    /// Heartbeat interval, in seconds. Default: palyrad's default
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
+    heartbeat: Option<u64>,
+    /// The replicas' limits.connect_rate. Default: palyrad's default
+    #[arg(long, value_name = "NODES")]
+    connect_rate: Option<u32>,
+}
+
+impl Conditions {
+    fn kind(&self) -> Kind {
+        Kind {
+            favoured: probe::TARGETS,
+            ..Kind::over(if self.quic { "quic" } else { "auto" })
+        }
+    }
+
     /// Returns the settings that differ from the defaults. All nodes have one address.
     fn settings(&self) -> Result<Settings> {
         let mut text = "[limits]\nconnections_per_source = 1000000\n".to_owned();
@@ -93,7 +109,7 @@ impl Args {
 /// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("storm");
-    report.fact("transport", if args.quic { "quic" } else { "auto" });
+    report.fact("transport", if args.conditions.quic { "quic" } else { "auto" });
     usage::allow_files(SPARE as u64)?;
     let mut costs = Vec::new();
     for nodes in &args.nodes {
@@ -109,9 +125,8 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
             format!("the storms of {large} take at most {most:.0} times the CPU time of those of {small}");
         report.promise(&text, ratio <= most, format!("{ratio:.1} times"));
     }
-    report.note(
-        "floor_s: handshakes and attaches alone, for as many nodes as moved, before the fleet connected",
-    );
+    report
+        .note("floor_s: handshakes and attaches alone, for as many nodes as moved, with the fleet connected");
     report.note(
         "cpu_s: that of the replicas, less what the connected nodes would have cost when idle; raw_cpu_s includes that",
     );
@@ -134,33 +149,36 @@ async fn prepare(args: &Args, nodes: u32, report: &mut Report) -> Result<(Stage,
         usize::try_from(nodes)?,
         args.dir.as_ref().map(|dir| dir.join(nodes.to_string())),
     );
-    let cluster = Cluster::start(dir.as_deref(), Network::loopback()?, 3, args.settings()?).await?;
+    let cluster = Cluster::start(
+        dir.as_deref(),
+        Network::loopback()?,
+        3,
+        args.conditions.settings()?,
+    )
+    .await?;
     let identities = enrol(&cluster, size, true).await?;
     let spare = load(&enrol(&cluster, (size * 4).min(SPARE), false).await?)?;
-    let transport = if args.quic {
+    let transport = if args.conditions.quic {
         Transport::Quic
     } else {
         Transport::Grpc
     };
-    let floor = floor::per_node(&cluster, &spare, transport).await?;
 
     say(&format!("attaching {nodes} nodes"));
     let replicas = |cluster: &Cluster| Usage::of_all(cluster.pids().into_iter().map(|(_, pid)| pid));
     let (bare, began) = (replicas(&cluster)?, Instant::now());
-    let kind = Kind {
-        favoured: probe::TARGETS,
-        ..Kind::over(if args.quic { "quic" } else { "auto" })
-    };
-    let fleet = Fleet::start(&cluster, &identities, kind, fleet::ATTACH).await?;
+    let fleet = Fleet::start(&cluster, &identities, args.conditions.kind(), fleet::ATTACH).await?;
     let attach = began.elapsed();
     drop(identities);
     sleep(IDLE / 3).await;
+    let connected = replicas(&cluster)?;
+    let floor = floor::per_node(&cluster, &spare, transport).await?;
     let mut probe = Probe::new(&cluster, spare)?;
     let (before, own, began) = (replicas(&cluster)?, fleet.usage()?, Instant::now());
     let times = probe.during(&fleet, 0, sleep(IDLE)).await.1;
     let (after, wall) = (replicas(&cluster)?, began.elapsed());
     let kib = f64::from(u32::try_from(
-        after.anonymous_kib.saturating_sub(bare.anonymous_kib),
+        connected.anonymous_kib.saturating_sub(bare.anonymous_kib),
     )?) / f64::from(nodes);
     let cores = after.percent_since(&before, wall) / 100.0;
     let columns = [

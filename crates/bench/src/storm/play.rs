@@ -1,22 +1,16 @@
 //! [`Stage`]: plays a [`Storm`] on a cluster with a fleet, and measures its [`Outcome`].
 
-use std::collections::HashSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
-use palyra_client::Step;
-use palyra_proto::journal::v1::TailRequest;
 use palyra_testkit::{Cluster, Metrics};
 use serde_json::json;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use super::offline::OfflineMarks;
 use super::probe::{Probe, Times};
-use crate::presence::end_of_journal;
 use crate::report::Report;
 use crate::say;
 use crate::sim::fleet::Fleet;
@@ -67,40 +61,12 @@ pub(super) struct Stage {
     probe: Probe,
     /// The handshakes and deferrals of the replicas' earlier processes.
     earlier: [u64; 2],
-    offline: Arc<AtomicU32>,
-    follower: JoinSet<Result<()>>,
+    offline: OfflineMarks,
 }
 
 impl Stage {
     pub(super) async fn new(cluster: Cluster, fleet: Fleet, probe: Probe) -> Result<Stage> {
-        let (client, offline) = (cluster.client()?, Arc::new(AtomicU32::new(0)));
-        let request = TailRequest {
-            after: end_of_journal(&client).await?,
-            action_prefix: "node.offline".to_owned(),
-            follow: true,
-            ..Default::default()
-        };
-        let (ours, count) = (
-            HashSet::<_>::from_iter(fleet.device_ids.clone()),
-            Arc::clone(&offline),
-        );
-        // Follow the journal throughout, because a large storm writes more rows than it keeps.
-        let mut follower = JoinSet::new();
-        follower.spawn(async move {
-            let mut feed = client.follow(request, None);
-            loop {
-                match feed.next().await? {
-                    Step::Rows(rows) => {
-                        let marked = rows.iter().filter(|row| ours.contains(&row.subject));
-                        count.fetch_add(u32::try_from(marked.count())?, Relaxed);
-                    }
-                    step => ensure!(
-                        !matches!(step, Step::Gap(_) | Step::End),
-                        "rows of the journal were missed"
-                    ),
-                }
-            }
-        });
+        let offline = OfflineMarks::follow(&cluster, &fleet).await?;
         let earlier = [0; 2];
         Ok(Stage {
             cluster,
@@ -108,7 +74,6 @@ impl Stage {
             probe,
             earlier,
             offline,
-            follower,
         })
     }
 
@@ -132,9 +97,8 @@ impl Stage {
         it.connected = began
             .elapsed()
             .saturating_sub(it.absent / u32::try_from(self.fleet.device_ids.len())?);
-        it.offline = self.offline.swap(0, Relaxed);
+        it.offline = self.offline.take()?;
         it.shares = Vec::from_iter(self.shares().iter().map(|share| format!("{share:.2}"))).join(" ");
-        self.follower.try_join_next().transpose()?.transpose()?;
         say(&format!("{} nodes were back after {:.1?}", it.moved, it.recovery));
         Ok(it)
     }

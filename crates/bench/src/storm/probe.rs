@@ -40,6 +40,11 @@ impl Times {
         [&self.revocations, &self.jobs].map(|times| times.iter().copied().collect())
     }
 
+    pub(super) fn job_p99_us(&self) -> f64 {
+        let [_, jobs] = self.spreads();
+        jobs.quantile_us(0.99)
+    }
+
     /// Returns the larger of the two ratios of the p99.
     pub(super) fn relative_to(&self, idle: &Times) -> f64 {
         let pairs = self.spreads().into_iter().zip(idle.spreads());
