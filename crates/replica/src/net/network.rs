@@ -3,7 +3,8 @@
 //! openraft sets no timeout on append streams or snapshots, and polls a stream to its end before it sends the next
 //! heartbeat. So every wait here has a limit, except for an idle stream's wait for its next request. Every failure is
 //! reported as `Unreachable`, because openraft retries other errors without backoff. Invariants: a failed vote request
-//! never counts as granted; responses are matched to the sent requests by order alone; a replica never connects to itself.
+//! never counts as granted; responses are matched to the sent requests by order alone; a replica never connects to
+//! itself.
 
 mod outgoing;
 
