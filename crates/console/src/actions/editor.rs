@@ -202,7 +202,7 @@ async fn form(visit: &Visit<'_>, action: &Action, given: &Params, request_id: &s
         "start-task" => task::start(visit, given).await?,
         "continue-task" => follow_up(visit, given.get("after"), given),
         "change-version" | "change-setting" => deployment::editor(visit, action, given).await?,
-        "replace" => replacement::editor(visit, action, given),
+        "replace" => replacement::editor(visit, action, given).await?,
         "edit-policy" => policy::editor(visit, action, given).await?,
         "explain-policy" => policy::question(visit, action, given),
         "edit-egress" | "allow-egress" => egress::editor(visit, action, given).await?,

@@ -155,7 +155,7 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str, view: &Params) -> Result<
     sections.insert(place, nodes(visit, info, &found, view.has("node")));
     sections.push(sites(&found.groups));
     let bundle_name = spec.bundle.split('@').next().unwrap_or_default();
-    sections.extend(super::saved_data::of_bundle(visit, bundle_name).await?);
+    sections.extend(super::saved_data::of_bundle(visit, bundle_name, view).await);
     let head = head(visit, info, &found.revisions);
     Ok(Page::new("deployments", &info.name, head, sections))
 }

@@ -69,7 +69,7 @@ pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
     sections.extend([facts(visit, &device, &node), certificates(&device)]);
     sections.extend([labels::of_machine(&device, &node), labels::facts_of(&node)]);
     sections.extend(super::bundles::of_node(&node));
-    sections.extend(super::saved_data::of_node(visit, id).await?);
+    sections.extend(super::saved_data::of_node(visit, id).await);
     sections.extend(trusted.then(|| capabilities(visit, &node)));
     sections.extend([
         jobs::of_node(visit, id).await?,

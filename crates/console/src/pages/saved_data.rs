@@ -5,7 +5,7 @@ use palyra_proto::data::v1::{ListSavedDataResponse, SavedData};
 use super::parts::wrapped;
 use crate::params::Params;
 use crate::view::{Row, Section, item, mono, quiet, row, state, text, time};
-use crate::visit::{Result, Visit};
+use crate::visit::Visit;
 use crate::words::{duration, quoted, size};
 
 const COLUMNS: [&str; 7] = [
@@ -37,27 +37,42 @@ fn row_of(saved: &SavedData) -> Row {
 }
 
 /// Lists what the request selects. Returns `None` if that is nothing, or the visitor may not list saved data.
-async fn section(visit: &Visit<'_>, request: Params, command: &str) -> Result<Option<Section>> {
-    let found: Option<ListSavedDataResponse> = visit.if_open("DataService/ListSavedData", request).await?;
-    let Some(mut found) = found.filter(|found| !found.items.is_empty()) else {
-        return Ok(None);
+async fn section(visit: &Visit<'_>, title: &'static str, request: Params, command: &str) -> Option<Section> {
+    let mut found: ListSavedDataResponse = match visit.if_open("DataService/ListSavedData", request).await {
+        Ok(found) => found?,
+        Err(failure) => {
+            let line = vec![text(format!("They could not be checked: {}", failure.message))];
+            return Some(Section::note(title, "warn", line).command(command));
+        }
     };
     found.items.sort_by_key(|saved| saved.state == "ok");
     let has_more = found.page.is_some_and(|page| !page.next.is_empty());
-    let section = Section::table("Saved data", &COLUMNS, found.items.iter().map(row_of).collect())
+    let section = Section::table(title, &COLUMNS, found.items.iter().map(row_of).collect())
         .aside(vec![
-            quiet("only the first machines; the command lists all").when(has_more),
+            text("Only the first machines were checked. The command checks all.").when(has_more),
         ])
         .command(command);
-    Ok(Some(section))
+    (!found.items.is_empty()).then_some(section)
 }
 
-pub(super) async fn of_node(visit: &Visit<'_>, device_id: &str) -> Result<Option<Section>> {
-    section(visit, Params::of("node", device_id), "palyra data ls").await
+pub(super) async fn of_node(visit: &Visit<'_>, device_id: &str) -> Option<Section> {
+    section(
+        visit,
+        "Saved data",
+        Params::of("node", device_id),
+        "palyra data ls",
+    )
+    .await
 }
 
-/// The machines that have copies of this bundle's data, or should have some.
-pub(super) async fn of_bundle(visit: &Visit<'_>, bundle: &str) -> Result<Option<Section>> {
+/// The machines that have copies of this bundle's data, or should have some. With `node` in `view`, only that one.
+pub(super) async fn of_bundle(visit: &Visit<'_>, bundle: &str, view: &Params) -> Option<Section> {
     let command = format!("palyra data ls {}", quoted(bundle));
-    section(visit, Params::of("bundle", bundle), &command).await
+    section(
+        visit,
+        "Saved data of its bundle",
+        view.only(&["node"]).and("bundle", bundle),
+        &command,
+    )
+    .await
 }

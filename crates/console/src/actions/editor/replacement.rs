@@ -6,7 +6,7 @@
 use palyra_proto::node::v1::ReplaceDeviceResponse;
 
 use super::review::{self, Draft};
-use super::{Editor, Widget, control};
+use super::{Editor, Widget, control, is_typed};
 use crate::actions::{Action, Outcome};
 use crate::pages::deployments::pairs;
 use crate::pages::parts::{problem, tags};
@@ -14,13 +14,17 @@ use crate::params::Params;
 use crate::view::{Body, Section, item, quiet, text};
 use crate::visit::{Result, Visit};
 
-pub(super) fn editor(visit: &Visit<'_>, action: &Action, given: &Params) -> Editor {
+pub(super) async fn editor(visit: &Visit<'_>, action: &Action, given: &Params) -> Result<Editor> {
+    let name = match action.target.find(visit, action, given).await {
+        Err(_) if is_typed(given) => String::new(),
+        found => found?.name,
+    };
     let hint = "The name or id of the enrolled machine that takes this one's place.";
     let controls = vec![control("new_device_id", "New machine", Widget::Line, hint).required()];
     let mut editor = review::editor(visit, action, given, controls);
-    editor.hidden = given.only(&["device_id"]);
+    editor.hidden = given.only(&["device_id"]).and("name", name);
     editor.back = action.back(given);
-    editor
+    Ok(editor)
 }
 
 pub(super) async fn submit(visit: &Visit<'_>, action: &Action, given: &Params) -> Result<Outcome> {
@@ -28,8 +32,9 @@ pub(super) async fn submit(visit: &Visit<'_>, action: &Action, given: &Params) -
     let preview: ReplaceDeviceResponse = visit
         .ask(action.call, request.clone().and("dry_run", true))
         .await?;
+    let to_type = action.target.find(visit, action, given).await?.to_type;
     if given.has("reviewed") {
-        action.check_confirmation(given, &preview.name)?;
+        action.check_confirmation(given, &to_type)?;
         let request = request.and("request_id", given.get("request_id"));
         let answer = visit.calls.call(action.call, request).await?;
         let outcome = action.then.outcome(visit, action, given, answer.clone())?;
@@ -41,7 +46,7 @@ pub(super) async fn submit(visit: &Visit<'_>, action: &Action, given: &Params) -
             .only(&["reason", "request_id"])
             .and("device_id", &preview.device_id)
             .and("new_device_id", &preview.new_device_id)
-            .and("name", &preview.name),
+            .and("to_type", to_type),
         obstacle: if preview.already {
             "the machine has been replaced already"
         } else {

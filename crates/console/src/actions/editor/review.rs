@@ -14,7 +14,7 @@ use crate::visit::{Result, Visit};
 pub(super) struct Draft {
     /// The effect of the change.
     pub(super) sections: Vec<Section>,
-    /// The values that make this change when they are submitted again.
+    /// The values that make this change when they are submitted again. `to_type` confirms an irreversible one.
     pub(super) values: Params,
     /// The reason why there is nothing to activate, or empty.
     pub(super) obstacle: &'static str,
@@ -84,7 +84,7 @@ pub(super) fn preview(visit: &Visit<'_>, action: &Action, label: &str, mut draft
         to: submit.to.clone(),
         lead: action.consequence.to_owned(),
         hidden: draft.values.with("reviewed", true),
-        fields: Vec::from_iter(action.confirmation(draft.values.get("name"))),
+        fields: Vec::from_iter(action.confirmation(draft.values.get("to_type"))),
         submit,
         back: action.back(&draft.values),
         pattern: String::new(),

@@ -180,7 +180,8 @@ fn list_page(
     let bundle = bundle.map(bundle_named).transpose()?;
     let after = page_start(request.page.as_ref())?;
     let limit = page_size(request.page.as_ref());
-    let schedules = saved_data::schedules(view);
+    let mut schedules = saved_data::schedules(view);
+    schedules.retain(|(_, deployment)| bundle.as_ref().is_none_or(|bundle| deployment.bundle == *bundle));
     let ids: BTreeSet<Id> = match request.node.trim() {
         "" => {
             // A removed machine is no longer in the fleet, but may still have copies.
