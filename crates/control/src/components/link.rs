@@ -89,7 +89,7 @@ impl Link {
         let since_job = self.job_at.map(|at| now.saturating_duration_since(at));
         let base = match (self.kind, since_job) {
             _ if !self.is_lenient => timings.heartbeat_timeout,
-            (Kind::Standard, Some(since)) if since < WATCHED => timings.heartbeat_timeout,
+            (Kind::Standard, _) if self.is_watched(now) => timings.heartbeat_timeout,
             (Kind::Metered, Some(since)) if since <= silence => {
                 silence.saturating_sub(since).min(self.interval) + OUTAGE
             }
@@ -106,41 +106,42 @@ impl Link {
 
     /// Records that a job was sent or its result accepted. Returns whether that shortens [`Link::patience`].
     pub(crate) fn job(&mut self, event: JobEvent, silence: Duration, now: Instant) -> bool {
-        if self.kind == Kind::Standard && self.track_queries(event, now) {
-            self.job_at = self.change_at;
-            return false;
-        }
         let is_sent = !matches!(event, JobEvent::ResultArrived(_));
         let since_job = self.job_at.map(|at| now.saturating_duration_since(at));
         let shortens = match self.kind {
-            Kind::Standard => since_job.is_none_or(|since| since >= WATCHED),
+            Kind::Standard => !self.is_watched(now),
             Kind::Metered => is_sent && since_job.is_none_or(|since| since > silence),
         };
+        self.track_queries(event, now);
         if shortens || self.kind == Kind::Standard {
             self.job_at = Some(now);
         }
         shortens && self.is_lenient
     }
 
-    /// Returns whether the event is the result of the last open query.
-    fn track_queries(&mut self, event: JobEvent, now: Instant) -> bool {
+    fn track_queries(&mut self, event: JobEvent, now: Instant) {
         match event {
             JobEvent::QuerySent(id) if self.open_queries.len() < OPEN_QUERIES => self.open_queries.push(id),
             JobEvent::ResultArrived(id) if self.open_queries.contains(&id) => {
                 self.open_queries.retain(|open| *open != id);
-                return self.open_queries.is_empty();
             }
             _ => self.change_at = Some(now),
         }
-        false
+    }
+
+    /// Whether a job is so recent that a standard link has the fixed timeout.
+    fn is_watched(&self, now: Instant) -> bool {
+        let job_at = if self.open_queries.is_empty() {
+            self.change_at
+        } else {
+            self.job_at
+        };
+        job_at.is_some_and(|at| now.saturating_duration_since(at) < WATCHED)
     }
 
     /// Whether the node may return to its idle heartbeat interval.
     pub(crate) fn may_rest(&self, now: Instant) -> bool {
-        let is_watched = self
-            .job_at
-            .is_some_and(|at| now.saturating_duration_since(at) < WATCHED);
-        self.kind == Kind::Standard && self.is_lenient && !is_watched
+        self.kind == Kind::Standard && self.is_lenient && !self.is_watched(now)
     }
 
     /// Stores the node's new figures, and adds the bytes since its last report to `totals`.

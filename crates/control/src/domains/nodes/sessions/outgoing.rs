@@ -96,7 +96,9 @@ impl Control {
         if open.state().is_terminal() || open.state() == dispatch::State::Cancelling {
             return None;
         }
-        let event = if QUERIES.contains(&open.capability.as_str()) {
+        // A rollout goes on watching its target after the check, whatever that does.
+        let is_check = open.rollout.is_some_and(|of| of.is_check);
+        let event = if QUERIES.contains(&open.capability.as_str()) && !is_check {
             JobEvent::QuerySent(id)
         } else {
             JobEvent::ChangeSent
