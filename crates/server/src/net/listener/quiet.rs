@@ -7,7 +7,7 @@
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::LazyLock;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -24,6 +24,8 @@ const EVENTS: usize = 16_384;
 const SILENCE: Duration = Duration::from_secs(1);
 /// A socket is busy after this many reads without such a silence. A job's messages take fewer.
 const BUSY_READS: u8 = 4;
+/// Likewise after it has sent this many bytes.
+const BUSY_BYTES: usize = 16 << 10;
 
 /// The second I/O driver. Without it, sockets stay where they are.
 static QUIET_DRIVER: LazyLock<Option<Handle>> = LazyLock::new(|| {
@@ -54,8 +56,11 @@ pub(super) struct Socket {
     read_at: Instant,
     /// The reads since the last silence.
     reads: u8,
-    /// Whether a writer waits for room. A move would lose its waker.
-    is_writer_waiting: bool,
+    /// The bytes that were written since then.
+    sent_bytes: usize,
+    /// The tasks that last waited to read and to write. The driver that the socket leaves would not wake them.
+    reader: Option<Waker>,
+    writer: Option<Waker>,
 }
 
 impl Socket {
@@ -65,7 +70,9 @@ impl Socket {
             is_quiet: false,
             read_at: Instant::now(),
             reads: 0,
-            is_writer_waiting: false,
+            sent_bytes: 0,
+            reader: None,
+            writer: None,
         }
     }
 
@@ -79,13 +86,16 @@ impl Socket {
     /// Counts a read that has returned data, and moves the socket if it has become quiet or busy.
     fn note_read(&mut self, now: Instant) {
         let was_silent = now - std::mem::replace(&mut self.read_at, now) >= SILENCE;
-        self.reads = if was_silent {
-            1
-        } else {
-            self.reads.saturating_add(1)
-        };
-        let is_quiet = was_silent || (self.is_quiet && self.reads < BUSY_READS);
-        if is_quiet == self.is_quiet || self.is_writer_waiting {
+        if was_silent {
+            self.reads = 0;
+            self.sent_bytes = 0;
+        }
+        self.reads = self.reads.saturating_add(1);
+        self.set_quiet(was_silent || (self.is_quiet && self.reads < BUSY_READS));
+    }
+
+    fn set_quiet(&mut self, is_quiet: bool) {
+        if is_quiet == self.is_quiet {
             return;
         }
         let Some(driver) = QUIET_DRIVER.as_ref() else {
@@ -95,10 +105,23 @@ impl Socket {
         let moved = self.tcp.take().map(|tcp| TcpStream::from_std(tcp.into_std()?));
         self.tcp = moved.and_then(Result::ok);
         self.is_quiet = is_quiet;
+        self.reader
+            .take()
+            .into_iter()
+            .chain(self.writer.take())
+            .for_each(Waker::wake);
     }
 
-    fn note_write<T>(&mut self, written: Poll<T>) -> Poll<T> {
-        self.is_writer_waiting = written.is_pending();
+    /// Counts the bytes of a write. A quiet socket that has sent more than a few messages moves back.
+    fn note_write(&mut self, cx: &Context<'_>, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        match written {
+            Poll::Pending => self.writer = Some(cx.waker().clone()),
+            Poll::Ready(Ok(bytes)) => self.sent_bytes = self.sent_bytes.saturating_add(bytes),
+            Poll::Ready(Err(_)) => {}
+        }
+        if self.sent_bytes >= BUSY_BYTES {
+            self.set_quiet(false);
+        }
         written
     }
 }
@@ -111,7 +134,9 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = self.tcp()?.poll_read(cx, buf);
-        if buf.filled().len() > before {
+        if read.is_pending() {
+            self.reader = Some(cx.waker().clone());
+        } else if buf.filled().len() > before {
             self.note_read(Instant::now());
         }
         read
@@ -121,7 +146,7 @@ impl AsyncRead for Socket {
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = self.tcp()?.poll_write(cx, buf);
-        self.note_write(written)
+        self.note_write(cx, written)
     }
 
     fn poll_write_vectored(
@@ -130,7 +155,7 @@ impl AsyncWrite for Socket {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = self.tcp()?.poll_write_vectored(cx, bufs);
-        self.note_write(written)
+        self.note_write(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -175,6 +200,13 @@ mod tests {
             echo(&mut client, &mut socket, byte).await;
         }
         assert!(!socket.is_quiet);
+
+        socket.read_at -= SILENCE;
+        echo(&mut client, &mut socket, 8).await;
+        assert!(socket.is_quiet);
+        socket.write_all(&[0; BUSY_BYTES]).await.unwrap();
+        assert!(!socket.is_quiet, "a download is not quiet");
+        client.read_exact(&mut [0; BUSY_BYTES]).await.unwrap();
 
         socket.read_at -= SILENCE;
         echo(&mut client, &mut socket, 9).await;
