@@ -27,7 +27,7 @@ use crate::raft::core::Core;
 use crate::raft::types::{AppendResult, Entry, LogId, TypeConfig, Vote};
 use crate::request::forward_session;
 use crate::request::propose::Attempt;
-use crate::request::rounds::Turn;
+use crate::request::rounds::Urgency;
 use crate::store::codec::{self, Malformed};
 use crate::store::machine::SnapshotData;
 use crate::store::snapshot;
@@ -257,7 +257,7 @@ impl PeerService {
     ) -> Result<wire::ProposeResponse, PeerError> {
         use wire::propose_response::Outcome;
         // Validate the command first, because a log entry that cannot be decoded would stop every replica.
-        let turn = Turn::of(&palyra_state::decode(&asked.envelope).map_err(malformed)?);
+        let urgency = Urgency::of(&palyra_state::decode(&asked.envelope).map_err(malformed)?);
         // Each follower limits its own commands, but their sum could still pile up on the leader. Reject at once; the
         // follower retries shortly.
         let room = self.core.room(asked.envelope.len());
@@ -266,7 +266,7 @@ impl PeerService {
                 outcome: Some(Outcome::NotLeader(0)),
             });
         };
-        let outcome = match self.core.propose_here(asked.envelope, turn).await {
+        let outcome = match self.core.propose_here(asked.envelope, urgency).await {
             Attempt::Done { index, answer } => Outcome::Committed(wire::Committed {
                 index,
                 answer: codec::answer(&answer.reply),

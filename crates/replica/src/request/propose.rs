@@ -19,7 +19,7 @@ use wire::propose_response::Outcome;
 use crate::net::peer::{Method, PeerError, Refusal};
 use crate::raft::core::Core;
 use crate::raft::types::{Decided, LogCommand};
-use crate::request::rounds::Turn;
+use crate::request::rounds::Urgency;
 use crate::store::codec;
 
 /// Delay before retrying a command, unless the leader changes sooner.
@@ -107,7 +107,7 @@ impl Core {
                     unavailable()
                 });
             }
-            match self.attempt(&bytes, Turn::of(envelope), left).await {
+            match self.attempt(&bytes, Urgency::of(envelope), left).await {
                 Attempt::Done { index, answer } => {
                     return Ok(Committed {
                         index,
@@ -126,12 +126,12 @@ impl Core {
     }
 
     /// Makes one attempt: appends locally if this replica leads, otherwise forwards to the known leader.
-    async fn attempt(self: &Arc<Self>, bytes: &Bytes, turn: Turn, left: Duration) -> Attempt {
+    async fn attempt(self: &Arc<Self>, bytes: &Bytes, urgency: Urgency, left: Duration) -> Attempt {
         match self.leader() {
             None => Attempt::NotLeader(None),
             Some((_, true)) => {
                 let _span = Span::child("raft.commit", Kind::Internal);
-                let attempt = platform::timeout(left, self.propose_here(bytes.clone(), turn)).await;
+                let attempt = platform::timeout(left, self.propose_here(bytes.clone(), urgency)).await;
                 // The outcome is unknown after a timeout, because the entry may already be in the log.
                 attempt.unwrap_or(Attempt::Unknown)
             }
@@ -152,7 +152,7 @@ impl Core {
     }
 
     /// Appends a command if this replica leads, and rejects it otherwise. Never forwards.
-    pub(crate) async fn propose_here(self: &Arc<Self>, bytes: Bytes, turn: Turn) -> Attempt {
+    pub(crate) async fn propose_here(self: &Arc<Self>, bytes: Bytes, urgency: Urgency) -> Attempt {
         if bytes.len() > limits::ENVELOPE_MAX {
             return Attempt::NotLeader(None);
         }
@@ -160,7 +160,7 @@ impl Core {
             return early;
         }
         platform::io_point("propose.append").await;
-        let written = self.write(bytes, turn).await;
+        let written = self.write(bytes, urgency).await;
         platform::io_point("propose.appended").await;
         match written {
             Some(Ok(written)) => match written.data.0 {

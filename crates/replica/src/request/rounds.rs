@@ -27,17 +27,17 @@ type Written = ClientWriteResult<TypeConfig>;
 
 /// Whether a command waits for the next round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum Urgency {
     NextRound,
     AtOnce,
 }
 
-impl Turn {
+impl Urgency {
     /// An operator's command, such as a revocation, does not wait behind the fleet. Jobs do: they can come in masses.
-    pub(crate) fn of(envelope: &Envelope) -> Turn {
+    pub(crate) fn of(envelope: &Envelope) -> Urgency {
         match envelope.actor {
-            Actor::Operator { .. } if envelope.command.name() != "dispatch.submit" => Turn::AtOnce,
-            _ => Turn::NextRound,
+            Actor::Operator { .. } if envelope.command.name() != "dispatch.submit" => Urgency::AtOnce,
+            _ => Urgency::NextRound,
         }
     }
 }
@@ -113,10 +113,10 @@ impl Rounds {
 
 impl Core {
     /// Has Raft append and apply a command. Returns `None` if Raft has dropped it without a result, as when it stops.
-    pub(crate) async fn write(self: &Arc<Self>, bytes: Bytes, turn: Turn) -> Option<Written> {
+    pub(crate) async fn write(self: &Arc<Self>, bytes: Bytes, urgency: Urgency) -> Option<Written> {
         let (result, written) = oneshot::channel();
         let write = Write { bytes, result };
-        if turn == Turn::AtOnce {
+        if urgency == Urgency::AtOnce {
             self.begin_round(vec![write]).await;
         } else if self.links.rounds.push(write) {
             platform::spawn(run(Arc::clone(self))).detach();

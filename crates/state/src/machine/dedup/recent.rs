@@ -1,7 +1,8 @@
 //! [`Recent`]: the replies to a node's last registrations, or to its last attaches, in one record of its own.
 //!
 //! These two commands are most of a fleet's log entries, and one record costs far less than rows in the shared tables.
-//! Invariant: every request that was decided has its reply here, or an id that is at most the floor.
+//! Invariant: every request that was decided has its reply here, or an id that is at most the floor. A reset of
+//! log time drops the ids from the future, which are then refused as too far ahead.
 
 use bytes::Bytes;
 use prost::Message as _;
