@@ -49,8 +49,11 @@ async fn send(request: &Request) -> Result<Stream, String> {
         stream.write_all(lines.as_bytes()).await.map(|()| stream)
     };
     let next = "on the machine, as root: palyra-agent manage";
-    sent.await
-        .map_err(|error: io::Error| format!("cannot reach the root runner: {error}; {next}"))
+    sent.await.map_err(|error: io::Error| match error.kind() {
+        // The socket exists, but was closed before the request was read, as during a shutdown.
+        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => NO_ANSWER.to_owned(),
+        _ => format!("cannot reach the root runner: {error}; {next}"),
+    })
 }
 
 /// Reads a response: the program's log, a zero byte, and the result.
