@@ -486,6 +486,20 @@ fn ca_records(all: &mut BTreeMap<String, Vec<u8>>) {
     add(all, "record.revoked_certificate", &revoked);
 }
 
+fn records_of_machines_requests(all: &mut BTreeMap<String, Vec<u8>>) {
+    let automatic = Seen {
+        is_automatic: true,
+        ..Seen::default()
+    };
+    add(all, "record.seen.automatic", &automatic);
+    let recent = palyra_state::Recent {
+        floor: id(1),
+        stored_at: 2,
+        replies: vec![id(3).to_bytes().to_vec().into()],
+    };
+    add(all, "record.recent_requests", &recent);
+}
+
 fn bookkeeping_records(all: &mut BTreeMap<String, Vec<u8>>) {
     let meta = Meta {
         clock: 1,
@@ -556,15 +570,5 @@ fn bookkeeping_records(all: &mut BTreeMap<String, Vec<u8>>) {
     add(all, "record.seen_refused", &refused);
     let refused = Seen { age: 2, ..refused };
     add(all, "record.seen_refused.with_age", &refused);
-    let automatic = Seen {
-        is_automatic: true,
-        ..Seen::default()
-    };
-    add(all, "record.seen.automatic", &automatic);
-    let recent = palyra_state::Recent {
-        floor: id(1),
-        stored_at: 2,
-        replies: vec![id(3).to_bytes().to_vec().into()],
-    };
-    add(all, "record.recent_requests", &recent);
+    records_of_machines_requests(all);
 }
