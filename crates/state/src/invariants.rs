@@ -198,9 +198,10 @@ fn requests_are_counted(r: &dyn Read, findings: &mut Findings) {
             .iter()
             .zip(&stored)
             .filter(|(_, seen)| dedup::Pool::of(seen) == pool);
+        let replies: u64 = rows.clone().map(|(_, seen)| seen.replies()).sum();
         let seen_ages = Vec::from_iter(rows.map(|(key, seen)| (key.clone(), seen.age)));
         let count = *pool.count(&mut meta);
-        findings.equal(RULE, "rows", seen_ages.len() as u64, count);
+        findings.equal(RULE, "replies", replies, count);
         findings.expect(RULE, count <= limits::DEDUP_MAX, || count.to_string());
         // The age index and the per-actor table must list the same requests with the same ages.
         let mut listed: Vec<(Vec<u8>, u64)> = keys(r, pool.by_age())
@@ -218,12 +219,13 @@ fn requests_are_counted(r: &dyn Read, findings: &mut Findings) {
         });
     }
     for recent in all(r, &tables::RECENT_REQUESTS) {
-        let is_sound = recent.replies.len() <= limits::DEDUP_RECENT && recent.replies.is_sorted();
+        let is_sound = recent.replies.len() < limits::DEDUP_RECENT && recent.replies.is_sorted();
         findings.expect(RULE, is_sound, || format!("the replies of a node: {recent:?}"));
     }
     let mut per_actor: BTreeMap<Id, u64> = BTreeMap::new();
-    for actor in by_actor.iter().filter_map(|key| Id::from_slice(&key[..16])) {
-        *per_actor.entry(actor).or_default() += 1;
+    for (key, seen) in by_actor.iter().zip(&stored) {
+        let actor = Id::from_slice(&key[..16]).unwrap_or(Id::ZERO);
+        *per_actor.entry(actor).or_default() += seen.replies();
     }
     for (actor, count) in per_actor {
         let record = tables::REQUESTERS.get(r, actor).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Tests of request deduplication: a retry gets the first reply, and an evicted request is never applied again.
 
 use crate::kit::{self, World, commands, id_at, operator, replica};
-use palyra_state::{Actor, Envelope, Id, access, invariants, limits, meta, nodes, pairing, tables};
+use palyra_state::{Actor, Envelope, Id, access, dispatch, invariants, limits, meta, nodes, pairing, tables};
 use prost::Message as _;
 
 const HOUR: u64 = 3_600_000;
@@ -361,30 +361,73 @@ fn machines_and_replicas_cannot_evict_the_reply_to_an_idempotency_key() {
 }
 
 #[test]
-fn old_registration_is_never_applied_again_not_even_across_the_upgrade() {
+fn retried_registration_gets_its_reply_for_an_hour_even_across_the_upgrade() {
     let mut world = World::born();
     world.pair("n1");
     world.advance(1);
-    let last = limits::DEDUP_RECENT as u64;
-    let ids = Vec::from_iter((0..=last).map(|number| id_at(world.at, (1 << 30) + number)));
+    let count = 3 * limits::DEDUP_RECENT as u64 + 2;
+    // 7 has no factor in common with the count, so the ids are distinct and out of order.
+    let ids = Vec::from_iter((0..count).map(|number| id_at(world.at, (1 << 30) + 7 * number % count)));
     assert_eq!(register(&mut world, ids[0], 0), Ok(false));
     raise_to_level_7(&mut world);
-    for version in 1..=last {
-        assert_eq!(register(&mut world, ids[0], 0), Ok(true));
+    for version in 1..count {
         assert_eq!(register(&mut world, ids[version as usize], version), Ok(false));
     }
-    assert_eq!(register(&mut world, ids[0], 0), Err("E0901".to_owned()));
-    assert_eq!(register(&mut world, ids[1], 1), Ok(true));
     let device_id = world.id("n1");
+    for id in &ids {
+        assert_eq!(register(&mut world, *id, 0), Ok(true));
+        let other = Envelope::new(*id, world.node("n1"), dispatch::AwaitMediation::default());
+        assert_eq!(world.apply(&other).reply.unwrap_err().code(), "E0903");
+    }
     let node = nodes::node(&world.state, device_id).unwrap();
-    assert_eq!(node.agent_version, last.to_string());
+    assert_eq!(node.agent_version, (count - 1).to_string());
 
     world.advance(2 * HOUR);
-    let later = id_at(world.at, 1);
-    assert_eq!(register(&mut world, later, 99), Ok(false));
-    assert_eq!(
-        register(&mut world, ids[1], 1),
-        Err("E0901".to_owned()),
-        "a quiet hour has evicted it"
-    );
+    for number in 0..count {
+        let later = id_at(world.at, (1 << 30) + number);
+        assert_eq!(register(&mut world, later, 99), Ok(false));
+    }
+    for id in ids {
+        assert_eq!(register(&mut world, id, 0), Err("E0901".to_owned()));
+    }
+}
+
+#[test]
+fn busy_node_keeps_as_many_replies_as_any_actor() {
+    let mut world = World::born();
+    raise_to_level_7(&mut world);
+    world.pair("n1");
+    world.advance(1);
+    world.checked = false;
+    let page = limits::DEDUP_RECENT;
+    let ids = (0..limits::DEDUP_PER_ACTOR + page as u64).map(|number| id_at(world.at, (1 << 30) + number));
+    let ids = Vec::from_iter(ids);
+    for id in &ids {
+        assert_eq!(register(&mut world, *id, 1), Ok(false));
+    }
+    world.checked = true;
+    assert_eq!(register(&mut world, ids[page - 1], 1), Err("E0901".to_owned()));
+    assert_eq!(register(&mut world, ids[page], 1), Ok(true));
+}
+
+#[test]
+fn reset_of_log_time_keeps_the_other_replies_of_a_page_with_an_id_from_the_future() {
+    let mut world = World::born();
+    raise_to_level_7(&mut world);
+    world.pair("n1");
+    world.advance(1);
+    let true_time = world.at;
+    crate::time_jumps::jump(&mut world, 3 * 24 * HOUR);
+    let future = id_at(world.at, 1 << 30);
+    assert_eq!(register(&mut world, future, 0), Ok(false));
+    let ids = (1..limits::DEDUP_RECENT as u64).map(|number| id_at(true_time, (1 << 30) + number));
+    let ids = Vec::from_iter(ids);
+    for id in &ids {
+        assert_eq!(register(&mut world, *id, 1), Ok(false));
+    }
+    crate::time_jumps::reset(&mut world, 3 * 24 * HOUR);
+    for id in ids {
+        assert_eq!(register(&mut world, id, 2), Ok(true));
+    }
+    assert_eq!(register(&mut world, future, 0), Err("E0902".to_owned()));
 }

@@ -1,4 +1,4 @@
-//! A client of the `key` workload: a node repeats an old registration after so many new ones that its reply is gone.
+//! A client of the `key` workload: a node repeats an old registration whose reply has left the node's own record.
 //!
 //! - `registry.late-retry`: the repeat does not bring the old registration back.
 
@@ -23,7 +23,7 @@ pub(crate) async fn client(cluster: Rc<Cluster>) -> Option<()> {
         decided(&cluster, || envelope.clone()).await?.ok()?;
         sent.push(envelope);
     }
-    // The first reply is evicted, and the last but one is still stored.
+    // The first reply is in a page by now, and the last but one is usually not.
     for envelope in [&sent[0], &sent[sent.len() - 2]] {
         drop(decided(&cluster, || envelope.clone()).await?);
         let read = cluster.read(cluster.any_member(), move |view| {

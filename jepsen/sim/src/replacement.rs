@@ -1,9 +1,9 @@
 //! The `replacement` workload: under the seed's faults, two admins race to replace each till with different boxes.
 //! Meanwhile the till uploads a last copy of its data, and both boxes try to upload their empty data.
 //!
-//! - `replacement.one-successor`: exactly one of the admins is told that their box has the till's place.
+//! - `replacement.one-successor`: the command of exactly one admin succeeds.
 //! - `replacement.atomic`: in each sampled state, one trusted machine has the name, the label and the copies.
-//! - `replacement.newest-copy`: the successor is told to restore the last copy that the cluster accepted from the till.
+//! - `replacement.newest-copy`: the successor must restore the last copy that the cluster accepted from the till.
 //! - `replacement.data-kept`: no upload is accepted from a box that has not restored, or from the replaced till.
 
 use std::collections::BTreeMap;

@@ -10,11 +10,13 @@
 //! An idempotency key ([`Id::from_key`]) has no order and so no floor: after eviction, it counts as a new request.
 //!
 //! From feature level 7, machines cannot evict the replies to operators: the two have separate [`Pool`]s, and a node's
-//! most frequent commands use neither ([`recent`]).
+//! last replies are in neither ([`recent`]).
 
 mod recent;
 
 use std::ops::ControlFlow;
+
+use bytes::Bytes;
 
 pub use recent::Recent;
 pub(crate) use recent::forget_device;
@@ -56,6 +58,9 @@ pub struct Seen {
     /// Whether the reply counts against the limit for actors that are not operators.
     #[prost(bool, tag = "6")]
     pub is_automatic: bool,
+    /// A node's replies, as in [`Recent::replies`]. Such a row has no command and no answer of its own.
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    pub page: Vec<Bytes>,
 }
 
 /// A stored reply or rejection.
@@ -148,14 +153,12 @@ impl Store {
         if !remembers(r, envelope) {
             return Store::Nowhere;
         }
-        let is_frequent =
-            recent::COMMANDS.contains(&envelope.command.name()) && !envelope.request_id.is_key();
         match envelope.actor {
             Actor::Operator { .. } => Store::Shared(requester(envelope), Pool::Operators),
             _ if !cluster::has(r, Feature::SeparateReplies) => {
                 Store::Shared(requester(envelope), Pool::Operators)
             }
-            Actor::Node { device_id, .. } if is_frequent => {
+            Actor::Node { device_id, .. } if !envelope.request_id.is_key() => {
                 Store::Node(device_id, Recent::load(r, device_id, envelope))
             }
             _ => Store::Shared(requester(envelope), Pool::Automatic),
@@ -190,7 +193,7 @@ impl Store {
             Store::Nowhere => {}
             _ if !is_final(result) => {}
             Store::Shared(requester, pool) => remember(txn, meta, envelope, (requester, pool), answer()),
-            Store::Node(device_id, recent) => recent.remember(txn, device_id, envelope, answer()),
+            Store::Node(device_id, recent) => recent.remember(txn, meta, device_id, envelope, answer()),
         }
     }
 }
@@ -241,12 +244,9 @@ pub fn accepted_keys(r: &dyn Read, actor: &Actor, (first, last): (Id, Id), limit
 
 /// Looks up a request among the stored replies of its [`requester`].
 fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Lookup {
-    let (id, command) = (envelope.request_id, envelope.command.name());
+    let id = envelope.request_id;
     if let Some(seen) = REQUESTS_SEEN.get(txn, (requester, id)) {
-        if seen.command != command {
-            return Lookup::Unusable(Reject::new(Code::RequestReused, [&id, &seen.command]));
-        }
-        return Lookup::Decided(seen.into_answer());
+        return seen.into_lookup(envelope);
     }
     if id.is_key() && cluster::has(txn, Feature::IdempotencyKeys) {
         return Lookup::New;
@@ -272,6 +272,19 @@ fn check_new_id(txn: &Txn<'_>, envelope: &Envelope, floor: Id) -> Lookup {
 }
 
 impl Seen {
+    /// The number of replies in this row. The limits count those, not rows.
+    pub(crate) fn replies(&self) -> u64 {
+        self.page.len().max(1) as u64
+    }
+
+    fn into_lookup(self, envelope: &Envelope) -> Lookup {
+        if self.command != envelope.command.name() {
+            let id = envelope.request_id;
+            return Lookup::Unusable(Reject::new(Code::RequestReused, [&id, &self.command]));
+        }
+        Lookup::Decided(self.into_answer())
+    }
+
     fn into_answer(self) -> Result<Reply, Reject> {
         match self.answer {
             Some(Answer::Reject(reject)) => Err(reject),
@@ -289,59 +302,78 @@ fn remember(
     (requester, pool): (Id, Pool),
     answer: Answer,
 ) {
-    let (id, command) = (envelope.request_id, envelope.command.name());
-    let mut record = forget_old(txn, meta, requester);
+    let id = envelope.request_id;
     let age = if id.is_key() {
-        txn.mark(&REQUEST_KEYS, (requester, txn.index, id));
         txn.now
     } else {
         txn.now.max(id.time_ms())
     };
-    let seen = Seen {
-        command: command.to_owned(),
+    let row = Seen {
+        command: envelope.command.name().to_owned(),
         index: txn.index,
         answer: Some(answer),
         age,
         is_automatic: pool == Pool::Automatic,
+        page: Vec::new(),
     };
-    txn.put(&REQUESTS_SEEN, (requester, id), &seen);
-    txn.mark(pool.by_age(), (age, id, requester));
-    record.remembered += 1;
-    txn.put(&REQUESTERS, requester, &record);
-    *pool.count(meta) += 1;
-    // Lower the bound if needed: after evicting ids dated in the future, it can be later than this request.
-    *pool.oldest(meta) = age.min(*pool.oldest(meta));
+    let record = forget_old(txn, meta, requester, &row);
+    insert(txn, meta, (requester, record), id, &row);
 }
 
-/// Evicts a few requests if there are too many or they are too old. Returns the updated record of `requester`.
-fn forget_old(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id) -> Requester {
+/// Adds a row for a requester, whose current record is given.
+fn insert(txn: &mut Txn<'_>, meta: &mut Meta, (requester, mut record): (Id, Requester), id: Id, row: &Seen) {
+    let pool = Pool::of(row);
+    if id.is_key() {
+        txn.mark(&REQUEST_KEYS, (requester, row.index, id));
+    }
+    txn.put(&REQUESTS_SEEN, (requester, id), row);
+    txn.mark(pool.by_age(), (row.age, id, requester));
+    record.remembered += row.replies();
+    txn.put(&REQUESTERS, requester, &record);
+    *pool.count(meta) += row.replies();
+    // Lower the bound if needed: after evicting ids dated in the future, it can be later than this request.
+    *pool.oldest(meta) = row.age.min(*pool.oldest(meta));
+}
+
+/// Evicts a few rows if they are too old, or to make room for `new`. Returns the updated record of `requester`.
+fn forget_old(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id, new: &Seen) -> Requester {
     let before = txn.now.saturating_sub(limits::DEDUP_WINDOW);
     for pool in Pool::ALL {
-        let count = *pool.count(meta);
-        if count >= limits::DEDUP_MAX || (count > 0 && *pool.oldest(meta) < before) {
-            forget_oldest(txn, meta, pool, before);
+        let room = if pool == Pool::of(new) { new.replies() } else { 0 };
+        for _ in 0..new.replies().div_ceil(limits::DEDUP_EVICT as u64) {
+            let count = *pool.count(meta);
+            let is_full = count + room > limits::DEDUP_MAX;
+            if is_full || (count > 0 && *pool.oldest(meta) < before) {
+                forget_oldest(txn, meta, pool, before, is_full);
+            }
         }
     }
-    let record = REQUESTERS.get(txn, requester).unwrap_or_default();
-    if record.remembered < limits::DEDUP_PER_ACTOR {
-        return record;
+    let mut record = REQUESTERS.get(txn, requester).unwrap_or_default();
+    for _ in 0..new.replies() {
+        if record.remembered + new.replies() <= limits::DEDUP_PER_ACTOR {
+            break;
+        }
+        if let Some(id) = oldest_of(txn, requester) {
+            forget(txn, meta, requester, id);
+        }
+        record = REQUESTERS.get(txn, requester).unwrap_or_default();
     }
-    let oldest = if requester.is_key() {
-        let first = REQUEST_KEYS.suffixes(txn, requester, 1).pop();
-        first.and_then(|key| key.last_chunk().copied().map(Id::from_bytes))
-    } else {
-        REQUESTS_SEEN.ids(txn, requester, None, 1).pop()
-    };
-    if let Some(id) = oldest {
-        forget(txn, meta, requester, id);
-    }
-    REQUESTERS.get(txn, requester).unwrap_or_default()
+    record
 }
 
-/// Evicts up to [`limits::DEDUP_EVICT`] requests, oldest first, stopping at the time `before`. If the pool is full,
-/// evicts the whole batch regardless of age, so that the next entries need not scan.
-fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, pool: Pool, before: u64) {
-    let full = *pool.count(meta) >= limits::DEDUP_MAX;
+/// The id of the requester's row that is evicted first.
+fn oldest_of(r: &dyn Read, requester: Id) -> Option<Id> {
+    if requester.is_key() {
+        let first = REQUEST_KEYS.suffixes(r, requester, 1).pop()?;
+        first.last_chunk().copied().map(Id::from_bytes)
+    } else {
+        REQUESTS_SEEN.ids(r, requester, None, 1).pop()
+    }
+}
+
+/// Evicts up to [`limits::DEDUP_EVICT`] rows, oldest first, stopping at the time `before`. If the pool is full, evicts
+/// the whole batch regardless of age, so that the next entries need not scan.
+fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, pool: Pool, before: u64, is_full: bool) {
     let mut oldest = Vec::new();
     let from = pool.oldest(meta).to_be_bytes();
     pool.by_age().visit(txn, (), Some(&from), &mut |key, _| {
@@ -354,7 +386,7 @@ fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, pool: Pool, before: u64) {
     });
     for (age, id, owner) in oldest {
         *pool.oldest(meta) = age;
-        if !full && age >= before {
+        if !is_full && age >= before {
             return;
         }
         forget(txn, meta, owner, id);
@@ -374,7 +406,9 @@ pub(crate) fn forget_future(txn: &mut Txn<'_>, meta: &mut Meta) {
         for (age, id, requester) in keys.iter().filter_map(|key| split(key)) {
             let is_future_id = !id.is_key() && id.time_ms() > now;
             if is_future_id && !may_be_retried(id.time_ms(), age, now, by) {
-                forget(txn, meta, requester, id);
+                if let Some(evicted) = forget(txn, meta, requester, id) {
+                    recent::keep_present(txn, meta, requester, evicted);
+                }
             } else if age > now && !is_future_id {
                 let seen = REQUESTS_SEEN.get(txn, (requester, id)).unwrap_or_default();
                 txn.put(&REQUESTS_SEEN, (requester, id), &Seen { age: now, ..seen });
@@ -416,20 +450,20 @@ pub(crate) fn split(key: &[u8]) -> Option<(u64, Id, Id)> {
     ))
 }
 
-fn forget(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id, id: Id) {
-    let Some(seen) = REQUESTS_SEEN.get(txn, (requester, id)) else {
-        return;
-    };
+/// Evicts a row, and returns it.
+fn forget(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id, id: Id) -> Option<Seen> {
+    let seen = REQUESTS_SEEN.get(txn, (requester, id))?;
     txn.delete(&REQUESTS_SEEN, (requester, id));
     let pool = Pool::of(&seen);
     txn.delete(pool.by_age(), (seen.age, id, requester));
     let mut record = REQUESTERS.get(txn, requester).unwrap_or_default();
-    record.remembered = record.remembered.saturating_sub(1);
+    record.remembered = record.remembered.saturating_sub(seen.replies());
     if id.is_key() {
         txn.delete(&REQUEST_KEYS, (requester, seen.index, id));
     } else {
         record.floor = record.floor.max(id);
     }
     txn.put(&REQUESTERS, requester, &record);
-    *pool.count(meta) = pool.count(meta).saturating_sub(1);
+    *pool.count(meta) = pool.count(meta).saturating_sub(seen.replies());
+    Some(seen)
 }

@@ -94,6 +94,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         answer,
         age: 0,
         is_automatic: false,
+        page: Vec::new(),
     };
     add(all, "reply.grant_created", &seen);
 }

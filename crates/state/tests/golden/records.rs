@@ -489,6 +489,7 @@ fn ca_records(all: &mut BTreeMap<String, Vec<u8>>) {
 fn records_of_machines_requests(all: &mut BTreeMap<String, Vec<u8>>) {
     let automatic = Seen {
         is_automatic: true,
+        page: vec![id(3).to_bytes().to_vec().into()],
         ..Seen::default()
     };
     add(all, "record.seen.automatic", &automatic);
@@ -496,6 +497,7 @@ fn records_of_machines_requests(all: &mut BTreeMap<String, Vec<u8>>) {
         floor: id(1),
         stored_at: 2,
         replies: vec![id(3).to_bytes().to_vec().into()],
+        highest_shared: id(4),
     };
     add(all, "record.recent_requests", &recent);
 }
@@ -566,6 +568,7 @@ fn bookkeeping_records(all: &mut BTreeMap<String, Vec<u8>>) {
         answer: Some(Answer::Reject(reject)),
         age: 0,
         is_automatic: false,
+        page: Vec::new(),
     };
     add(all, "record.seen_refused", &refused);
     let refused = Seen { age: 2, ..refused };

@@ -118,6 +118,7 @@ pub(crate) fn replies(all: &mut BTreeMap<String, Vec<u8>>) {
                 answer,
                 age: 0,
                 is_automatic: false,
+                page: Vec::new(),
             },
         );
     }

@@ -237,6 +237,7 @@ fn replies(all: &mut BTreeMap<String, Vec<u8>>) {
             answer: Some(Answer::Reply(Accepted { reply: Some(reply) })),
             age: 0,
             is_automatic: false,
+            page: Vec::new(),
         };
         add(all, &format!("reply.{name}"), &seen);
     }

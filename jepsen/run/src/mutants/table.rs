@@ -486,7 +486,7 @@ const OWN: &[Mutant] = &[
     ),
     key(
         ("K5", "evicted-retry-applied"),
-        "A node's retry is applied again once its reply is evicted",
+        "A node's retry is applied again once its reply has left the node's record",
         &["registry.late-retry"],
     ),
     notify(
