@@ -23,6 +23,9 @@ pub(crate) struct Args {
     /// Number of rounds for each system
     #[arg(long, default_value = "3")]
     rounds: u32,
+    /// Make one call per write and read, as the agent and the clients do, and fill the tables first
+    #[arg(long)]
+    calls: bool,
     /// Number of leader kills, and of leader transfers
     #[arg(long, default_value = "20")]
     strikes: u32,
@@ -47,10 +50,15 @@ impl Args {
     /// Returns the command-line arguments of each benchmark to run.
     fn lines(&self) -> Vec<Vec<String>> {
         let rounds = format!("--seconds {} --rounds {}", self.seconds, self.rounds);
+        let (write, read) = if self.calls {
+            ("write --calls --fill", "read --calls")
+        } else {
+            ("write", "read")
+        };
         let beside = [
-            format!("write --calls --fill --clients 1,64,256,1024 {rounds}"),
-            format!("read --calls --linearizable --clients 256 {rounds}"),
-            format!("read --calls --linearizable --at followers --clients 256 {rounds}"),
+            format!("{write} --clients 1,64,256,1024 {rounds}"),
+            format!("{read} --linearizable --clients 256 {rounds}"),
+            format!("{read} --linearizable --at followers --clients 256 {rounds}"),
             format!("heartbeat --clients 256 {rounds}"),
             format!("takeover --kills {0} --transfers {0}", self.strikes),
             format!("growth --nodes {}", self.nodes),
