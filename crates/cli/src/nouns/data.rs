@@ -298,7 +298,7 @@ async fn download(global: &Global, client: &Client, which: Chosen, to: &Path) ->
         kind: "saved".to_owned(),
         id: opened.bundle,
     };
-    let encrypted = to.with_added_extension("encrypted");
+    let encrypted = to.with_added_extension("palyra-download");
     Transfers::new(client)
         .download(&file, &holder, &encrypted, QUIET)
         .await?;
