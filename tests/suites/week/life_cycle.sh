@@ -166,6 +166,36 @@ owner_file() {
     echo "the owner changed units, ports, directories and the release key from the centre, and other files were refused"
 }
 
+released_owner() {
+    local old device line
+    owner_keys
+    old=$("$source/tests/released/programs" --build ddfb04c)
+    strip -o share/agent-0.4 "$old/palyra-agent"
+    enrolment_key adopted
+    lab start adopted
+    says '' on adopted 'install /share/agent-0.4 /usr/local/bin/palyra-agent
+        palyra-agent install --system --data-dir /var/lib/palyra-node --ticket-file /share/adopted.key --ssh
+        systemctl enable --now palyra-node'
+    await_job adopted
+    says '' on adopted 'palyra-agent manage --data-dir /var/lib/palyra-node --units cron --port web=8080'
+    await_job adopted
+    device=$(device_of adopted)
+
+    # The line restarts the agent, which ends the SSH session.
+    line=$(palyra pairing key create adoption --uses 1 -o json | sed -n '/^ *"install": "/ {
+        s///; s/",\{0,1\}$//; s/\\\(.\)/\1/g; p }')
+    palyra ssh root@adopted sh -s <<<"$line --owner '$(cat owner-key.pub)' --audience shops" || [ $? = 255 ]
+    await 120 "the choices" says '^adopted  *shops  *cron ' guide owner 'palyra node ls --columns'
+    says "$device" device_of adopted
+    says 'ssh web\|web ssh' palyra node describe adopted
+    push_choices
+    says '1 of 1 current' guide owner 'palyra deployment set'
+    says running palyra node invoke adopted service.restart --set unit=till
+    forget_audience
+    discard adopted
+    echo "a machine of release 0.4 got an owner's key by one line over SSH, and then new choices from the centre"
+}
+
 replacement() {
     local address mac name spare
     owner_keys

@@ -238,7 +238,7 @@ async fn new_attempt_reruns_a_job_only_if_the_previous_attempt_failed() {
     );
     assert!(
         bench.jobs.assign(attempt("A", "fails", 2)).is_empty(),
-        "begun anew"
+        "a new attempt starts"
     );
     assert_eq!(result_of(&mut bench).await.attempt, 2);
     assert_eq!(runs(&bench.dir.path().join("runs")), 2);
