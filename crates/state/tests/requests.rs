@@ -406,7 +406,7 @@ fn busy_node_keeps_as_many_replies_as_any_actor() {
         assert_eq!(register(&mut world, *id, 1), Ok(false));
     }
     world.checked = true;
-    assert_eq!(register(&mut world, ids[page - 1], 1), Err("E0901".to_owned()));
+    assert_eq!(register(&mut world, ids[0], 1), Err("E0901".to_owned()));
     assert_eq!(register(&mut world, ids[page], 1), Ok(true));
 }
 
