@@ -399,15 +399,15 @@ fn busy_node_keeps_as_many_replies_as_any_actor() {
     world.pair("n1");
     world.advance(1);
     world.checked = false;
-    let page = limits::DEDUP_RECENT;
-    let ids = (0..limits::DEDUP_PER_ACTOR + page as u64).map(|number| id_at(world.at, (1 << 30) + number));
+    let surplus = 2 * limits::DEDUP_RECENT;
+    let ids = (0..limits::DEDUP_PER_ACTOR + surplus as u64).map(|number| id_at(world.at, (1 << 30) + number));
     let ids = Vec::from_iter(ids);
     for id in &ids {
         assert_eq!(register(&mut world, *id, 1), Ok(false));
     }
     world.checked = true;
     assert_eq!(register(&mut world, ids[0], 1), Err("E0901".to_owned()));
-    assert_eq!(register(&mut world, ids[page], 1), Ok(true));
+    assert_eq!(register(&mut world, ids[surplus], 1), Ok(true));
 }
 
 #[test]
@@ -418,16 +418,32 @@ fn reset_of_log_time_keeps_the_other_replies_of_a_page_with_an_id_from_the_futur
     world.advance(1);
     let true_time = world.at;
     crate::time_jumps::jump(&mut world, 3 * 24 * HOUR);
-    let future = id_at(world.at, 1 << 30);
-    assert_eq!(register(&mut world, future, 0), Ok(false));
-    let ids = (1..limits::DEDUP_RECENT as u64).map(|number| id_at(true_time, (1 << 30) + number));
+    let futures = (0..limits::DEDUP_RECENT as u64).map(|number| id_at(world.at, (1 << 30) + number));
+    let futures = Vec::from_iter(futures);
+    let ids = (0..3).map(|number| id_at(true_time, (1 << 30) + number));
     let ids = Vec::from_iter(ids);
-    for id in &ids {
+    for id in ids.iter().chain(&futures) {
         assert_eq!(register(&mut world, *id, 1), Ok(false));
     }
     crate::time_jumps::reset(&mut world, 3 * 24 * HOUR);
     for id in ids {
         assert_eq!(register(&mut world, id, 2), Ok(true));
     }
-    assert_eq!(register(&mut world, future, 0), Err("E0902".to_owned()));
+    for id in futures {
+        assert_eq!(register(&mut world, id, 2), Err("E0902".to_owned()));
+    }
+}
+
+#[test]
+fn node_with_few_requests_in_each_hour_never_uses_the_shared_table() {
+    let mut world = World::born();
+    raise_to_level_7(&mut world);
+    world.pair("n1");
+    let before = meta(&world.state).automatic_requests_seen;
+    for version in 0..2 * limits::DEDUP_RECENT as u64 {
+        world.advance(HOUR / 4);
+        let id = id_at(world.at, 1 << 30);
+        assert_eq!(register(&mut world, id, version), Ok(false));
+        assert_eq!(meta(&world.state).automatic_requests_seen, before);
+    }
 }

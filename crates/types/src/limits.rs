@@ -33,8 +33,8 @@ pub const DEDUP_WINDOW: u64 = HOUR;
 pub const DEDUP_MAX: u64 = 65_536;
 /// The maximum number of stored replies per actor.
 pub const DEDUP_PER_ACTOR: u64 = 16_384;
-/// The replies to one node that move together from its own record to the shared tables.
-pub const DEDUP_RECENT: usize = 16;
+/// The replies at which a node's own record is full, so that most of them move to the shared tables.
+pub const DEDUP_RECENT: usize = 20;
 /// The maximum number of stored replies that one entry evicts.
 pub const DEDUP_EVICT: usize = 4;
 /// How far the time in a request id may be ahead of the state's clock.

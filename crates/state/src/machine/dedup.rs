@@ -19,7 +19,6 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 pub use recent::Recent;
-pub(crate) use recent::forget_device;
 
 use crate::actor::Actor;
 use crate::command::Envelope;
@@ -144,7 +143,7 @@ pub(crate) enum Store {
     Nowhere,
     /// In the shared tables, under this [`requester`].
     Shared(Id, Pool),
-    /// In the record of the node with this device id.
+    /// In a node's own record, under this [`requester`].
     Node(Id, Recent),
 }
 
@@ -153,15 +152,14 @@ impl Store {
         if !remembers(r, envelope) {
             return Store::Nowhere;
         }
+        let requester = requester(envelope);
         match envelope.actor {
-            Actor::Operator { .. } => Store::Shared(requester(envelope), Pool::Operators),
-            _ if !cluster::has(r, Feature::SeparateReplies) => {
-                Store::Shared(requester(envelope), Pool::Operators)
+            Actor::Operator { .. } => Store::Shared(requester, Pool::Operators),
+            _ if !cluster::has(r, Feature::SeparateReplies) => Store::Shared(requester, Pool::Operators),
+            Actor::Node { .. } if !envelope.request_id.is_key() => {
+                Store::Node(requester, Recent::load(r, requester))
             }
-            Actor::Node { device_id, .. } if !envelope.request_id.is_key() => {
-                Store::Node(device_id, Recent::load(r, device_id, envelope))
-            }
-            _ => Store::Shared(requester(envelope), Pool::Automatic),
+            _ => Store::Shared(requester, Pool::Automatic),
         }
     }
 
@@ -171,7 +169,7 @@ impl Store {
             // Deliberate bug for the fault harness: a retry is treated as a new request.
             _ if palyra_fault::planted("retry-applied-again") => Lookup::New,
             Store::Shared(requester, _) => look_up(txn, envelope, *requester),
-            Store::Node(_, recent) => recent.look_up(txn, envelope),
+            Store::Node(requester, recent) => recent.look_up(txn, *requester, envelope),
         }
     }
 
@@ -193,7 +191,7 @@ impl Store {
             Store::Nowhere => {}
             _ if !is_final(result) => {}
             Store::Shared(requester, pool) => remember(txn, meta, envelope, (requester, pool), answer()),
-            Store::Node(device_id, recent) => recent.remember(txn, meta, device_id, envelope, answer()),
+            Store::Node(requester, recent) => recent.remember(txn, meta, requester, envelope, answer()),
         }
     }
 }

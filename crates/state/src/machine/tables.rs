@@ -40,7 +40,7 @@ tables! {
     0x0A REQUEST_KEYS "request_keys": Present;
     /// Like `REQUESTS_BY_AGE`, for the actors that are not operators.
     0x0B AUTOMATIC_REQUESTS_BY_AGE "automatic_requests_by_age": Present;
-    /// The last replies to each node, by device id.
+    /// The last replies to each node, by requester.
     0x0C RECENT_REQUESTS "recent_requests": dedup::Recent;
     /// The cluster's identity.
     0x10 CLUSTER "cluster": cluster::Cluster;

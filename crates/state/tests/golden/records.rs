@@ -495,7 +495,6 @@ fn records_of_machines_requests(all: &mut BTreeMap<String, Vec<u8>>) {
     add(all, "record.seen.automatic", &automatic);
     let recent = palyra_state::Recent {
         floor: id(1),
-        stored_at: 2,
         replies: vec![id(3).to_bytes().to_vec().into()],
         highest_shared: id(4),
     };

@@ -111,7 +111,6 @@ pub(super) fn remove(txn: &mut Txn<'_>, command: &RemoveDevice) -> Result<Reply,
     rename(txn, id, &known.name, "");
     nodes::forget(txn, id);
     workers::forget(txn, id);
-    crate::dedup::forget_device(txn, id);
     Ok(answer(known.revoked_index, false, cancelled))
 }
 
