@@ -26,6 +26,10 @@ discard() { # discard MACHINE...
         rm -rf "machines/$name"
     done
 }
+new_install_line() { # new_install_line KEY
+    palyra pairing key create "$1" --uses 2 --approve -o json |
+        python3 -c 'import json, sys; print(json.load(sys.stdin)["install"])'
+}
 # Leaves the cluster as the other parts expect it.
 forget_audience() {
     local name
@@ -105,6 +109,44 @@ images() {
     echo "ten copies of an image enrolled under their own names, one after a late network, and a clone was reported"
 }
 
+# Creates a machine with cloud-init, which runs at its next boot.
+add_cloud_init() { # add_cloud_init MACHINE
+    lab start "$1"
+    if [ ! -d share/cloud-init ]; then
+        mkdir -p share/cloud-init/partial
+        on "$1" 'cat /var/lib/dpkg/status' >dpkg-status
+        says '' apt-get install -y -q --download-only --no-install-recommends -o "Dir::State::status=$run/dpkg-status" \
+            -o "Dir::Cache::archives=$run/share/cloud-init" -o Dir::Cache::pkgcache= cloud-init
+    fi
+    says '' on "$1" 'export DEBIAN_FRONTEND=noninteractive; dpkg --unpack /share/cloud-init/*.deb; dpkg --configure -a
+        echo "network: {config: disabled}" >/etc/cloud/cloud.cfg.d/99-lab.cfg'
+}
+boot_with_user_data() { # boot_with_user_data MACHINE NAME: the user data are on standard input
+    on "$1" "mkdir -p /var/lib/cloud/seed/nocloud; cd /var/lib/cloud/seed/nocloud
+        cat >user-data; echo 'instance-id: $1' >meta-data"
+    lab stop "$1"
+    lab start "$1"
+    await 180 "the enrolment" says "^$2" palyra node ls --status online
+    await 60 "the deletion of the key" on "$1" '[ ! -e /etc/palyra-first-boot ]'
+    says '' palyra device remove "$(palyra node ls --search "$2" -o name)" --revoke --reason tested
+    discard "$1"
+}
+
+cloud_init() {
+    local line text key
+    line=$(new_install_line cloud)
+    key=$(grep -o 'palyra-ticket[^ ]*' <<<"$line" | head -n 1)
+    add_cloud_init prepared
+    says 'has no identity' lab enrol prepared --image --without-key --name 'vm-{mac}'
+    text=$(example images write_files)
+    boot_with_user_data prepared vm-0200 <<<"${text/palyra-ticket.AgAAABow.../$key}"
+
+    add_cloud_init stock
+    text=$(example images runcmd)
+    boot_with_user_data stock web-0200 <<<"${text%%echo palyra-ticket*}$line${text#*"'...' install"}"
+    echo "cloud-init brought the key to a prepared image, and the install line to a stock one"
+}
+
 owner_file() {
     local pid
     owner_keys
@@ -182,8 +224,7 @@ released_owner() {
     device=$(device_of adopted)
 
     # The line restarts the agent, which ends the SSH session.
-    line=$(palyra pairing key create adoption --uses 1 -o json | sed -n '/^ *"install": "/ {
-        s///; s/",\{0,1\}$//; s/\\\(.\)/\1/g; p }')
+    line=$(new_install_line adoption)
     palyra ssh root@adopted sh -s <<<"$line --owner '$(cat owner-key.pub)' --audience shops" || [ $? = 255 ]
     await 120 "the choices" says '^adopted  *shops  *cron ' guide owner 'palyra node ls --columns'
     says "$device" device_of adopted

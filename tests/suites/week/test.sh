@@ -11,7 +11,7 @@ parts=${*:-disks services patches true_checks package_jobs dnf4_updates dnf5_upd
     root_jobs root_off root_bundles applications deployments pipelines upgrade
     conversion migration damage half_alive failed_rotation single_rollback check_with_secret other_systems full_disk
     containers changes large_image system_files released_service package released_agent logins tools scrapes access
-    images owner_file released_owner replacement saved_data contractor cuts restored site_lost signers theft}
+    images cloud_init owner_file released_owner replacement saved_data contractor cuts restored site_lost signers theft}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-week.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR
