@@ -23,13 +23,15 @@ use crate::{Keep, fleet, say, usage};
 
 /// The most time and CPU time, relative to the other build.
 const OF_BASELINE: f64 = 0.5;
-const COLUMNS: [&str; 7] = [
+const COLUMNS: [&str; 9] = [
     "build",
     "round",
     "idle_cores",
     "command_s",
     "cpu_s",
+    "total_cpu_s",
     "operator_p99_ms",
+    "attaches",
     "offline",
 ];
 
@@ -63,8 +65,12 @@ struct Sample {
     time: f64,
     /// The replicas' CPU seconds during the command and after it, less those of the idle fleet.
     cpu: f64,
+    /// The replicas' CPU seconds until the last result, with those of the idle fleet.
+    total_cpu: f64,
     /// The p99 of an operator's single jobs during the command.
     operator_p99_ms: f64,
+    /// The sessions that began during the command, because a node took a late answer for a lost replica.
+    attaches: u64,
     offline: u32,
 }
 
@@ -89,7 +95,9 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
                 json!(sample.idle_cores),
                 json!(sample.time),
                 json!(sample.cpu),
+                json!(sample.total_cpu),
                 json!(sample.operator_p99_ms),
+                json!(sample.attaches),
                 json!(sample.offline),
             ];
             report.row("rounds", &COLUMNS, row);
@@ -144,9 +152,12 @@ async fn measure(args: &Args, programs: Programs, dir: &Path, keep: Keep) -> Res
     say("running the command");
     let client = cluster.client()?;
     let before = cpu_seconds(&cluster)?;
+    let attached = fleet.board().attaches();
     let began = Instant::now();
     let command = async { (rollout(&client).await, began.elapsed()) };
     let ((finished, time), operator) = Probe::new(&cluster, Vec::new())?.during(&fleet, 0, command).await;
+    let total_cpu = cpu_seconds(&cluster)? - before;
+    let attaches = fleet.board().attaches() - attached;
     let succeeded = finished?.info.targets.unwrap_or_default().succeeded;
     ensure!(
         succeeded == args.nodes,
@@ -164,6 +175,8 @@ async fn measure(args: &Args, programs: Programs, dir: &Path, keep: Keep) -> Res
         time: time.as_secs_f64(),
         cpu: cpu_seconds(&cluster)? - before - idle_cores * began.elapsed().as_secs_f64(),
         operator_p99_ms: operator.job_p99_us() / 1e3,
+        total_cpu,
+        attaches,
         offline: marks.take()?,
     };
     drop(marks);

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use palyra_capability::{self as capability, Builtin};
 use palyra_host::error::Result;
 use palyra_pki::Credential;
-use palyra_types::names;
+use palyra_types::{facts, names};
 use tokio::sync::{Semaphore, watch};
 
 use crate::agent::Agent;
@@ -37,6 +37,14 @@ pub struct Fleet {
     pub installs: bool,
 }
 
+/// The machine's facts that release 0.4 stores. A node would keep resending the others to a replica of that release,
+/// which would distort a comparison.
+fn released_facts() -> BTreeMap<String, String> {
+    let mut found = crate::facts::machine::read();
+    found.retain(|name, _| !facts::ADDED_NAMES.contains(&name.as_str()));
+    found
+}
+
 impl Fleet {
     /// Prepares node `number` in the new directory `dir`. The numbers spread the nodes over the replicas.
     ///
@@ -52,7 +60,7 @@ impl Fleet {
         watch::Receiver<AgentStatus>,
         impl Future<Output = Result<()>> + use<>,
     )> {
-        static FACTS: LazyLock<BTreeMap<String, String>> = LazyLock::new(crate::facts::machine::read);
+        static FACTS: LazyLock<BTreeMap<String, String>> = LazyLock::new(released_facts);
         let data = DataDir::create(dir)?;
         data.remove("node.toml")?;
         data.set_credential(credential, false)?;
