@@ -256,7 +256,11 @@ async fn streams_are_limited_per_run_and_per_principal_and_never_evict_the_sessi
     let session = control.accept(stage.hand.machine.peer(), "192.0.2.1:1").unwrap();
     let mut runs = vec![stage.run.clone()];
     for _ in 0..4 {
-        runs.push(stage.cluster.run(StartRequest::default()).await.id);
+        let start = StartRequest {
+            ttl_ms: 300_000,
+            ..StartRequest::default()
+        };
+        runs.push(stage.cluster.run(start).await.id);
         stage.hand.takes().await;
     }
     let mut open = Vec::new();

@@ -315,11 +315,9 @@ async fn journal_event_stream_resumes_from_last_event_id() {
     assert!(all.contains("access.token_created"), "{all}");
     let rest = read(ask(last).await).await;
     assert_eq!(rest.header("content-type"), "text/event-stream");
-    assert!(
-        !String::from_utf8(rest.body)
-            .unwrap()
-            .contains("data: {\"rows\":[{")
-    );
+    // The replica's own loops may have added rows since.
+    let rest = String::from_utf8(rest.body).unwrap();
+    assert!(!rest.contains("access.token_created"), "{rest}");
 }
 
 #[tokio::test]
