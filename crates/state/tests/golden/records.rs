@@ -565,9 +565,7 @@ fn bookkeeping_records(all: &mut BTreeMap<String, Vec<u8>>) {
         command: text("pairing.prove"),
         index: 1,
         answer: Some(Answer::Reject(reject)),
-        age: 0,
-        is_automatic: false,
-        page: Vec::new(),
+        ..Seen::default()
     };
     add(all, "record.seen_refused", &refused);
     let refused = Seen { age: 2, ..refused };
