@@ -189,15 +189,6 @@ impl Hand {
         self.machine.device_id
     }
 
-    pub(crate) async fn beat(&self, sequence: u64) {
-        let device = self.machine.device_id.to_string();
-        let inbound = Inbound::Heartbeat { sequence };
-        self.session
-            .receive(self.machine.peer(), &device, inbound)
-            .await
-            .unwrap();
-    }
-
     pub(crate) async fn send(&self, message: FromWorker) -> Result<(), Error> {
         let device = self.machine.device_id.to_string();
         let inbound = Inbound::Worker(message);

@@ -251,24 +251,21 @@ async fn stalled_reader_holds_up_only_its_own_stream_and_can_still_be_cut() {
 
 #[tokio::test]
 async fn streams_are_limited_per_run_and_per_principal_and_never_evict_the_session() {
-    let stage = Stage::new().await;
+    let mut stage = Stage::new().await;
     let (control, admin) = (&stage.cluster.control, &stage.cluster.admin);
     let session = control.accept(stage.hand.machine.peer(), "192.0.2.1:1").unwrap();
     let mut runs = vec![stage.run.clone()];
+    let mut leases = vec![stage.lease.clone()];
     for _ in 0..4 {
-        let start = StartRequest {
-            ttl_ms: 300_000,
-            ..StartRequest::default()
-        };
-        runs.push(stage.cluster.run(start).await.id);
-        stage.hand.takes().await;
+        runs.push(stage.cluster.run(StartRequest::default()).await.id);
+        leases.push(stage.hand.takes().await);
     }
     let mut open = Vec::new();
     for run in &runs[..4] {
         for _ in 0..STREAMS_PER_TARGET {
             open.push(stage.open_at(control, admin, run).await);
-            // On a busy machine, opening them all takes longer than the session's timeout.
-            stage.hand.beat(open.len() as u64).await;
+            // On a busy machine, opening them all takes longer than the session's timeout, and than a lease.
+            stage.hand.renew(&leases).await;
         }
         assert_eq!(stage.refusal(admin, run).await.code, "E1095");
     }
