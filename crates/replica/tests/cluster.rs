@@ -78,6 +78,29 @@ fn followers_start_an_election_early_when_the_leader_process_exits() {
 }
 
 #[test]
+fn follower_reports_a_change_for_a_new_leader_and_not_for_a_write() {
+    run(4, || async {
+        let mut world = World::bootstrapped(3).await;
+        let leader = world.leader().await;
+        let follower = world.replicas[&world.other_than(leader)].clone();
+        let index = world.set(leader, 1).await;
+        world.converged(index).await;
+        let change = platform::spawn(async move {
+            follower.changed(Duration::from_secs(3_600)).await;
+            platform::now()
+        });
+        for value in 2..10 {
+            world.set(leader, value).await;
+        }
+        platform::sleep(Duration::from_secs(1)).await;
+        let died = platform::now();
+        world.kill(leader);
+        let changed_at = change.await.unwrap();
+        assert!((died..died + PATIENCE).contains(&changed_at));
+    });
+}
+
+#[test]
 fn leader_survives_losing_link_to_one_follower() {
     run(3, || async {
         let mut world = World::bootstrapped(3).await;

@@ -51,6 +51,8 @@ pub(crate) struct Core {
     pub(crate) failover: Failover,
     pub(crate) peer_progress: PeerProgress,
     pub(crate) stop_reason: watch::Sender<Option<StopReason>>,
+    /// Signalled by [`guard`] when vote, role, leader or membership change.
+    role_changes: watch::Sender<()>,
     handler: RwLock<Option<Arc<dyn PeerHandler>>>,
     stopping: AtomicBool,
 }
@@ -79,6 +81,7 @@ impl Core {
             failover: Failover::default(),
             peer_progress,
             stop_reason: watch::channel(None).0,
+            role_changes: watch::Sender::new(()),
             handler: RwLock::new(None),
             stopping: AtomicBool::new(false),
         }
@@ -118,18 +121,9 @@ impl Core {
 
     /// Waits until vote, role, leader or membership change, at most for `limit`.
     pub(crate) async fn changed(&self, limit: Duration) {
-        // Watch only the server metrics: Raft publishes the others after every message. An isolated leader's rejection
-        // of a command would then wake the proposer, which would retry in a busy loop until its deadline.
-        let mut metrics = self.raft.server_metrics();
-        metrics.borrow_and_update();
-        let change = async {
-            if metrics.changed().await.is_err() {
-                // Raft has stopped. Returning at once would make callers spin, without yielding, until their deadlines.
-                std::future::pending::<()>().await;
-            }
-        };
+        let mut changes = self.role_changes.subscribe();
         // The caller checks again after either a change or a timeout.
-        let _ = platform::timeout(limit, change).await;
+        let _ = platform::timeout(limit, changes.changed()).await;
     }
 
     /// Waits until the entry at `index` is applied locally. Returns false if `limit` elapses first.
@@ -245,13 +239,28 @@ impl Core {
     }
 }
 
-/// Waits for Raft to stop, then aborts the process unless the stop was requested.
+/// Announces changes of role until Raft stops, then aborts the process unless the stop was requested.
 pub(crate) async fn guard(core: std::sync::Weak<Core>, metrics: MetricsReceiver) {
-    let Some(mut roles) = core.upgrade().map(|core| core.raft.server_metrics()) else {
+    let channels = core
+        .upgrade()
+        .map(|core| (core.raft.server_metrics(), core.role_changes.clone()));
+    let Some((mut server_metrics, role_changes)) = channels else {
         return;
     };
-    // This channel closes with Raft's core task too, but does not wake its receiver after every message.
-    while roles.changed().await.is_ok() {}
+    let mut announced = None;
+    loop {
+        let mut role = server_metrics.borrow_and_update().clone();
+        // This changes with each message from the leader, and must not wake everything that waits for a new leader.
+        role.last_leader_contact = None;
+        if announced.as_ref() != Some(&role) {
+            announced = Some(role);
+            role_changes.send_replace(());
+        }
+        // The channel closes with Raft's core task.
+        if server_metrics.changed().await.is_err() {
+            break;
+        }
+    }
     let why = end_of(metrics).await;
     // If the replica was dropped, Raft is expected to stop.
     if let Some(core) = core.upgrade() {
