@@ -36,7 +36,7 @@ use futures::future::BoxFuture;
 use openraft::errors::RaftError;
 use palyra_platform as platform;
 use palyra_platform::trace::{Kind, Span};
-use palyra_state::teams::{Lens, Teams};
+use palyra_state::teams::Teams;
 use palyra_state::{Cursor, Envelope, Feature, Read};
 use palyra_storage::Engine;
 use tokio::sync::watch;
@@ -245,13 +245,9 @@ impl Replica {
         self.core.machine.engine().checkpoint(dir)
     }
 
-    /// Runs the closure `look` on the live state, without a consistent view. Its reads may see different versions, and
-    /// it may run more than once. Use it for one or two independent records.
-    pub fn look<T>(&self, look: impl Fn(&dyn Read) -> T) -> T {
-        self.core.machine.look(|state| match self.teams() {
-            Some(teams) => look(&Lens::new(state, teams.clone())),
-            None => look(state),
-        })
+    /// Runs the closure `look` on the current [`Replica::view`], and drops that before it returns.
+    pub fn look<T>(&self, look: impl FnOnce(&dyn Read) -> T) -> T {
+        look(&self.view())
     }
 
     /// A counter that increases when the record of this device or certificate changes. An access check made after

@@ -106,7 +106,8 @@ impl ApplyCache {
     }
 }
 
-fn size(key: &[u8], value: Option<&Bytes>) -> usize {
+/// The bytes that a cached key takes.
+pub(super) fn entry_size(key: &[u8], value: Option<&Bytes>) -> usize {
     // 128 bytes approximates the overhead of the map and the allocator per entry.
     128 + key.len() + value.map_or(0, Bytes::len)
 }
@@ -125,7 +126,7 @@ impl KeyCache {
         if value.as_ref().is_some_and(|value| value.len() > VALUE_MAX) {
             return;
         }
-        self.bytes += size(&key, value.as_ref());
+        self.bytes += entry_size(&key, value.as_ref());
         self.young.insert(key, value);
         if self.bytes > KEY_CACHE_BYTES {
             self.old = std::mem::take(&mut self.young);

@@ -1,13 +1,22 @@
-//! [`ViewCache`] lets all readers share one [`View`] until the state changes.
+//! [`ViewCache`] lets all readers share one [`View`] until the state changes. That view remembers what they
+//! have read, in a [`ReadCache`].
 //!
 //! Invariant: a reader that has observed a change, directly or through a notification, never gets an older view.
 
+use std::collections::HashMap;
 use std::sync::Mutex;
 
+use bytes::Bytes;
 use palyra_storage::Engine;
 
 use crate::MutexExt;
+use crate::cache::apply::entry_size;
 use crate::store::view::View;
+
+/// A [`ReadCache`] starts anew at this size in bytes.
+const READ_CACHE_BYTES: usize = 512 * 1024;
+/// Larger values are not cached.
+const VALUE_MAX: usize = 8 * 1024;
 
 /// Caches the newest view. The view is created on first use.
 #[derive(Default)]
@@ -35,7 +44,7 @@ impl ViewCache {
                 View::pin(engine)
             }
             Newest::Unknown => {
-                let view = View::pin(engine);
+                let view = View::pin(engine).with_read_cache();
                 *newest = Newest::Shared(view.clone());
                 view
             }
@@ -61,6 +70,37 @@ pub(crate) struct Replacing<'a>(&'a ViewCache);
 impl Drop for Replacing<'_> {
     fn drop(&mut self) {
         *self.0.newest.locked() = Newest::Unknown;
+    }
+}
+
+/// The single keys that were read from one view, including absent ones. Almost every request reads the same few, such
+/// as the feature level. A view never changes, so nothing here becomes outdated.
+#[derive(Default)]
+pub(crate) struct ReadCache(Mutex<Values>);
+
+#[derive(Default)]
+struct Values {
+    by_key: HashMap<Vec<u8>, Option<Bytes>>,
+    bytes: usize,
+}
+
+impl ReadCache {
+    /// Returns the value of `key`. On a miss it calls `read` without a lock, because that may wait for the disk.
+    pub(crate) fn get(&self, key: &[u8], read: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
+        if let Some(value) = self.0.locked().by_key.get(key) {
+            return value.clone();
+        }
+        let value = read();
+        if value.as_ref().is_none_or(|value| value.len() <= VALUE_MAX) {
+            let mut values = self.0.locked();
+            if values.bytes >= READ_CACHE_BYTES {
+                values.by_key.clear();
+                values.bytes = 0;
+            }
+            values.bytes += entry_size(key, value.as_ref());
+            values.by_key.insert(key.to_vec(), value.clone());
+        }
+        value
     }
 }
 
@@ -97,6 +137,20 @@ mod tests {
         });
         assert_eq!(seen().unwrap(), "3");
         assert_eq!(old.get(b"key").unwrap(), "1", "what was pinned stays");
+    }
+
+    #[test]
+    fn read_cache_reads_a_key_once_and_is_bounded() {
+        let cache = ReadCache::default();
+        let of_size = |bytes: usize| move || Some(Bytes::from(vec![1; bytes]));
+        assert_eq!(cache.get(b"absent", || None), None);
+        assert_eq!(cache.get(b"absent", of_size(1)), None);
+        cache.get(b"large", of_size(VALUE_MAX + 1));
+        assert_eq!(cache.get(b"large", || None), None);
+        for number in 0..1_000_u32 {
+            cache.get(&number.to_be_bytes(), of_size(VALUE_MAX));
+        }
+        assert!(cache.0.locked().by_key.len() * VALUE_MAX <= READ_CACHE_BYTES + VALUE_MAX);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, alias};
 use palyra_platform as platform;
-use palyra_state::{Position, Read, Row};
+use palyra_state::{Position, Row};
 use palyra_storage::{Batch, Engine, Family, Snapshot};
 use tokio::sync::watch;
 
@@ -160,7 +160,7 @@ impl Machine {
 
     /// Resets the clock, journal tail and hashes after the state is opened or replaced by a snapshot.
     fn reset_derived_state(&self) {
-        let meta = self.look(|state| palyra_state::meta(state));
+        let meta = palyra_state::meta(&View::pin(&*self.shared.engine));
         self.shared
             .clock
             .applied(meta.clock, meta.set_back_ms, platform::boot_ms());
@@ -239,21 +239,6 @@ impl Machine {
     /// Returns a view of the current state. Callers share one view until the state changes.
     pub(crate) fn view(&self) -> View {
         self.shared.views.now(&*self.shared.engine)
-    }
-
-    /// Runs the closure `look` on the live state, and retries if a snapshot replaced the state meanwhile.
-    pub(crate) fn look<T>(&self, look: impl Fn(&dyn Read) -> T) -> T {
-        loop {
-            let number = self.generation();
-            let found = look(&Generation {
-                source: &*self.shared.engine,
-                number,
-            });
-            // If the generation is unchanged, no snapshot install deleted the data during the read.
-            if self.generation() == number {
-                return found;
-            }
-        }
     }
 
     /// The membership as of the last applied entry.

@@ -16,6 +16,7 @@ use palyra_state::{Id, Position, Read, Visit, Writes, tables};
 use palyra_storage::{Engine, Family, Snapshot};
 
 use crate::cache::apply::ApplyCache;
+use crate::cache::view::ReadCache;
 use crate::store::meta::{self, OpenError, ViewPosition};
 
 /// Length of the generation prefix.
@@ -69,6 +70,8 @@ impl Read for Generation<'_> {
 pub struct View {
     snapshot: Arc<dyn Snapshot>,
     at: ViewPosition,
+    /// Set if many readers share the view. It lies below the lens, and holds the records of all teams.
+    reads: Option<Arc<ReadCache>>,
     /// Set if the view shows only the records of some teams.
     lens: Option<Arc<Lens<View>>>,
 }
@@ -91,6 +94,7 @@ impl View {
         Ok(View {
             snapshot,
             at,
+            reads: None,
             lens: None,
         })
     }
@@ -100,6 +104,14 @@ impl View {
         match View::of(engine) {
             Ok(view) => view,
             Err(error) => platform::abort(&error.to_string()),
+        }
+    }
+
+    /// Makes this view and its clones read each key only once.
+    pub(crate) fn with_read_cache(self) -> View {
+        View {
+            reads: Some(Arc::default()),
+            ..self
         }
     }
 
@@ -174,9 +186,10 @@ impl std::fmt::Debug for View {
 
 impl Read for View {
     fn get(&self, key: &[u8]) -> Option<Bytes> {
-        match &self.lens {
-            Some(lens) => lens.get(key),
-            None => self.generation().get(key),
+        match (&self.lens, &self.reads) {
+            (Some(lens), _) => lens.get(key),
+            (None, Some(reads)) => reads.get(key, || self.generation().get(key)),
+            (None, None) => self.generation().get(key),
         }
     }
 
