@@ -7,11 +7,12 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use futures::stream::{self, StreamExt};
+use futures::stream::{self, BoxStream, Stream, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use palyra_platform as platform;
@@ -31,6 +32,9 @@ use crate::request::rounds::Urgency;
 use crate::store::codec::{self, Malformed};
 use crate::store::machine::SnapshotData;
 use crate::store::snapshot;
+
+/// The longest time for which the reply to a bare commit index waits for the next reply.
+const NEXT_REPLY: Duration = Duration::from_millis(5);
 
 /// Serves requests from other replicas. Cheap to clone.
 #[derive(Clone)]
@@ -58,6 +62,7 @@ struct Claim {
     age_ms: Option<u64>,
     echo: Option<u64>,
     log_ms: Option<u64>,
+    has_entries: bool,
 }
 
 /// State shared by the request and response halves of an append stream.
@@ -303,16 +308,25 @@ impl PeerService {
         let requests = stream::unfold(requests, AppendRequests::next);
         let core = self.core.clone();
         let failed = exchange.clone();
+        // Heartbeats have no entries either, and reads wait for their replies. They come on a stream of their own.
+        let mut is_replication = false;
         let replies = self.core.raft.stream_append(requests).map(move |result| {
-            let result = result.map_err(stopped)?;
+            let result = match result {
+                Ok(result) => result,
+                Err(fatal) => return (Err(stopped(fatal)), false),
+            };
             if result.is_err() {
                 exchange.close_in_order();
             }
-            Ok(encode_append_reply(&core.links, result, exchange.pop()))
+            let claim = exchange.pop();
+            let has_entries = claim.as_ref().is_some_and(|claim| claim.has_entries);
+            is_replication |= has_entries;
+            let may_wait = is_replication && !has_entries && result.is_ok();
+            (Ok(encode_append_reply(&core.links, result, claim)), may_wait)
         });
         let last = stream::once(async move { failed.take_failure() })
             .filter_map(|error| async move { error.map(Err) });
-        replies.chain(last).boxed()
+        in_pairs(replies.boxed()).chain(last).boxed()
     }
 
     /// Receives a snapshot from replica `from`, and responds after installing it.
@@ -388,6 +402,19 @@ impl PeerService {
     }
 }
 
+/// Lets each reply that may wait share its packet with the next one, if that follows within [`NEXT_REPLY`].
+fn in_pairs<T>(replies: BoxStream<'static, (T, bool)>) -> impl Stream<Item = T> {
+    let pairs = stream::unfold(replies.fuse(), |mut replies| async move {
+        let (first, may_wait) = replies.next().await?;
+        let mut second = None;
+        if may_wait && let Ok(Some((next, _))) = platform::timeout(NEXT_REPLY, replies.next()).await {
+            second = Some(next);
+        }
+        Some((stream::iter(std::iter::once(first).chain(second)), replies))
+    });
+    pairs.flatten()
+}
+
 type Append = (AppendEntriesRequest<TypeConfig>, Claim);
 
 /// Returns the request unchanged, unless it contradicts an entry that this replica has committed.
@@ -418,6 +445,7 @@ fn decode_append(links: &Links, from: u64, body: Bytes) -> Result<Append, PeerEr
         age_ms: message.quorum_age_ms,
         echo: message.echo,
         log_ms: message.log_ms,
+        has_entries: !message.entries.is_empty(),
     };
     let entries = message
         .entries
