@@ -177,7 +177,11 @@ fn job_queue_of_a_node_is_limited_and_is_emptied_by_expiry_or_revocation() {
     world.advance(300_000);
     let due = dispatch::due(&world.state, world.at, limits::EXPIRE_BATCH);
     assert_eq!(due.len(), limits::EXPIRE_BATCH);
-    assert_eq!(dispatch::next_deadline(&world.state), Some(kit::T0 + 1_000));
+    let deadline = kit::T0 + 1_000;
+    let next = |times| dispatch::next_deadline(&world.state, &times);
+    assert_eq!(next(0..u64::MAX), Some(deadline));
+    assert_eq!(next(deadline..deadline + 1), Some(deadline));
+    assert_eq!(next(0..deadline), None);
     world.accept(Actor::System, dispatch::Expire { ids: due });
     // The other 44 overdue jobs have expired too, instead of being assigned to the freed slots.
     assert_eq!(dispatch::due(&world.state, world.at, 1_000), []);

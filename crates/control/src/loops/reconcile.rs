@@ -11,7 +11,7 @@ use palyra_platform::{self as platform, Instant};
 use palyra_replica::{Peer, Status};
 use palyra_state::cluster::{self, Replica as Record, ReplicaStatus};
 use palyra_state::nodes::{self, DetachReplica, Lapse};
-use palyra_state::{Id, approvals, dispatch, limits, pairing};
+use palyra_state::{Id, Read, approvals, dispatch, limits, pairing};
 
 use super::membership::Membership;
 use crate::base::convert::millis;
@@ -26,6 +26,32 @@ pub(crate) const PASS: Duration = Duration::from_millis(500);
 const STEP: Duration = Duration::from_millis(100);
 /// The maximum number of batches per pass, when ending sessions or updating the status of disconnected nodes.
 const DETACH_PASSES: u32 = 16;
+/// How far the sweeper looks ahead for the deadlines of dispatches, in milliseconds. It exceeds [`PASS`].
+const AHEAD_MS: u64 = 1_000;
+
+/// The sweeper's position among the deadlines of dispatches. Each finished dispatch leaves a deleted key there, so a
+/// scan of the whole index would grow with every rollout.
+#[derive(Default)]
+struct Deadlines {
+    /// No deadline is earlier, and no later entry can add one that is.
+    from_ms: u64,
+    /// How far log time had been set back when that was found.
+    set_back_ms: u64,
+}
+
+impl Deadlines {
+    /// Returns the earliest deadline, if it is less than [`AHEAD_MS`] after `now_ms`.
+    fn next(&mut self, view: &dyn Read, now_ms: u64) -> Option<u64> {
+        let meta = palyra_state::meta(view);
+        if std::mem::replace(&mut self.set_back_ms, meta.set_back_ms) != meta.set_back_ms {
+            self.from_ms = 0;
+        }
+        let until_ms = now_ms + AHEAD_MS;
+        let next = dispatch::next_deadline(view, &(self.from_ms..until_ms));
+        self.from_ms = next.unwrap_or(until_ms).min(meta.clock);
+        next
+    }
+}
 
 /// What the leader remembers between passes. Losing it at a leader change only causes a delay.
 struct Leading {
@@ -39,9 +65,10 @@ impl Control {
     /// Commits expired deadlines while this replica is the leader, until it stops.
     pub(crate) async fn sweep(self) {
         let mut steady_since = platform::now();
+        let mut deadlines = Deadlines::default();
         loop {
             let pause = if self.acts_as_leader() {
-                self.until_next_deadline().clamp(PAUSE_MIN, PASS)
+                self.until_next_deadline(&mut deadlines).clamp(PAUSE_MIN, PASS)
             } else {
                 PASS
             };
@@ -49,8 +76,13 @@ impl Control {
                 return;
             }
             if self.acts_as_leader() {
-                log_failure("deadlines", self.expire_dispatches().await);
-                log_failure("attempts", self.wake_dispatches().await);
+                let next = self
+                    .replica()
+                    .look(|view| deadlines.next(view, self.now_ms(view)));
+                if next.is_some() {
+                    log_failure("deadlines", self.expire_dispatches().await);
+                    log_failure("attempts", self.wake_dispatches().await);
+                }
                 log_failure("pairing", self.expire_pairing().await);
                 log_failure("approvals", self.expire_approvals().await);
                 log_failure("operators", self.expire_operators().await);
@@ -108,11 +140,12 @@ impl Control {
     }
 
     /// Returns the time until the next deadline or retry of a dispatch, or expiry of an approval or grant.
-    fn until_next_deadline(&self) -> Duration {
+    fn until_next_deadline(&self, deadlines: &mut Deadlines) -> Duration {
         let view = self.replica().view();
-        let next = [dispatch::next_deadline(&view), approvals::next_due(&view)];
+        let now_ms = self.now_ms(&view);
+        let next = [deadlines.next(&view, now_ms), approvals::next_due(&view)];
         let next = next.into_iter().flatten().min().unwrap_or(u64::MAX);
-        Duration::from_millis(next.saturating_sub(self.now_ms(&view)))
+        Duration::from_millis(next.saturating_sub(now_ms))
     }
 
     /// Ends dispatches whose deadline has passed.
@@ -303,4 +336,42 @@ impl Control {
 
 pub(super) fn peer(status: &Status, id: u64) -> Option<&Peer> {
     status.peers.iter().find(|peer| peer.id == id)
+}
+
+#[cfg(test)]
+mod tests {
+    use palyra_state::{MemRead, Meta, Writes, tables};
+    use prost::Message as _;
+
+    use super::*;
+
+    /// A state at this log time, with one dispatch's deadline.
+    fn state(clock: u64, set_back_ms: u64, deadline: u64) -> MemRead {
+        let meta = Meta {
+            clock,
+            set_back_ms,
+            ..Meta::default()
+        };
+        let mut state = MemRead::new();
+        state.absorb(&Writes::from([
+            (tables::META.key(()), Some(meta.encode_to_vec().into())),
+            (
+                tables::DEADLINES.key((deadline, Id::ZERO)),
+                Some(bytes::Bytes::new()),
+            ),
+        ]));
+        state
+    }
+
+    #[test]
+    fn sweeper_misses_no_deadline_of_a_late_entry_or_after_a_correction_of_time() {
+        let mut deadlines = Deadlines::default();
+        assert_eq!(deadlines.next(&state(10_000, 0, 90_000), 50_000), None);
+        for _ in 0..2 {
+            assert_eq!(deadlines.next(&state(60_000, 0, 10_000), 60_000), Some(10_000));
+        }
+        assert_eq!(deadlines.next(&state(70_000, 0, 90_000), 70_000), None);
+        assert_eq!(deadlines.from_ms, 70_000);
+        assert_eq!(deadlines.next(&state(5_000, 65_000, 4_000), 5_000), Some(4_000));
+    }
 }

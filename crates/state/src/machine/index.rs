@@ -1,6 +1,6 @@
 //! Index helpers shared by the domains: finding due entries, and moving an entry when its record changes.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use crate::ids::Id;
 use crate::read::Read;
@@ -28,6 +28,16 @@ impl Table<Present> {
             _ => ControlFlow::Break(()),
         });
         found
+    }
+
+    /// The earliest time in the index that lies in `times`. It steps over no deleted keys outside them.
+    pub(crate) fn first_in(&self, r: &dyn Read, times: &Range<u64>) -> Option<u64> {
+        let mut first = None;
+        r.scan(&self.key(times.start), &self.key(times.end), &mut |key, _| {
+            first = time_of(&key[1..]);
+            ControlFlow::Break(())
+        });
+        first
     }
 
     /// The earliest time in the index, which is when a sweeper must run next.

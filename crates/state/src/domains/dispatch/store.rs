@@ -2,7 +2,7 @@
 //!
 //! Only this module writes them, so an index cannot fall out of step with its record.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
@@ -81,12 +81,12 @@ pub fn due(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
     tables::DEADLINES.due(r, now, limit)
 }
 
-/// The earliest dispatch deadline or end of a retry backoff, which is when the sweeper must run next.
+/// The earliest dispatch deadline or end of a retry backoff in `times`. No entry sets one before its own log time.
 #[must_use]
-pub fn next_deadline(r: &dyn Read) -> Option<u64> {
+pub fn next_deadline(r: &dyn Read, times: &Range<u64>) -> Option<u64> {
     [tables::DEADLINES, tables::DELAYED]
         .iter()
-        .filter_map(|index| index.next_due(r))
+        .filter_map(|index| index.first_in(r, times))
         .min()
 }
 
