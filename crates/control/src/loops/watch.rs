@@ -3,6 +3,7 @@
 //!
 //! A session is checked only when one of its timeouts may be due, so ten thousand idle sessions cost almost nothing.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,11 +16,33 @@ use crate::components::outbox::End;
 use crate::components::registry::Entry;
 use crate::control::Control;
 
+/// A timer that fires this late shows that the replica is behind with its work.
+const BEHIND: Duration = Duration::from_millis(50);
+
+/// The times at which the watchdog woke late, each with its delay. A replica that is overloaded or paused is as late
+/// with sending jobs and reading its nodes' messages, so that time does not count as their silence.
+#[derive(Default)]
+struct Lag(VecDeque<(Instant, Duration)>);
+
+impl Lag {
+    /// Records a delay, and returns the sum of those within `window`, at most `window`.
+    fn note(&mut self, now: Instant, delay: Duration, window: Duration) -> Duration {
+        if delay >= BEHIND {
+            self.0.push_back((now, delay));
+        }
+        self.0.retain(|(at, _)| now - *at < window);
+        let sum: Duration = self.0.iter().map(|(_, delay)| *delay).sum();
+        sum.min(window)
+    }
+}
+
 impl Control {
     /// Checks this replica's sessions until it stops.
     pub(crate) async fn watch_sessions(self) {
         let timings = *self.timings();
         let pause = (timings.heartbeat_interval / 2).min(WATCH_PAUSE);
+        let mut lag = Lag::default();
+        let mut wake_at = platform::now() + pause;
         while self.pause(pause).await {
             self.polled().sweep();
             for connection in self.readers().reap(timings.stall_timeout) {
@@ -37,16 +60,19 @@ impl Control {
                 self.waiters().wake_all();
             }
             let now = platform::now();
+            let delay = now.saturating_duration_since(wake_at);
+            let own_lag = lag.note(now, delay, timings.heartbeat_timeout);
             for entry in self.registry().due(now) {
-                if let Some(next) = self.look_at(&entry, stale, now) {
+                if let Some(next) = self.look_at(&entry, stale, own_lag, now) {
                     self.registry().look_again(&entry, next);
                 }
             }
+            wake_at = platform::now() + pause;
         }
     }
 
     /// Checks one session, and returns when to check it again.
-    fn look_at(&self, entry: &Arc<Entry>, stale: bool, now: Instant) -> Option<Instant> {
+    fn look_at(&self, entry: &Arc<Entry>, stale: bool, own_lag: Duration, now: Instant) -> Option<Instant> {
         let timings = self.timings();
         if let Some(since) = entry.outbox.ended_for() {
             if entry.is_released() {
@@ -69,7 +95,7 @@ impl Control {
         } else {
             entry.silence()
         };
-        let patience = self.patience(entry, silence);
+        let patience = self.patience(entry, silence) + own_lag;
         let stalled = entry.outbox.stalled();
         // Deliberate bug for the fault harness: a stream stays open after its certificate expires.
         let unwatched = palyra_fault::planted("expiry-unwatched");
@@ -159,5 +185,22 @@ impl Control {
     fn is_looked_after(&self, device_id: Id) -> bool {
         let here = self.registry().of_device(device_id);
         here.iter().any(|entry| !entry.is_settled())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lag_counts_only_recent_and_large_delays_up_to_the_window() {
+        let (mut lag, start, second) = (Lag::default(), platform::now(), Duration::from_secs(1));
+        let mut note = |at: u32, delay| lag.note(start + at * second, delay, 7 * second);
+        assert_eq!(note(0, BEHIND / 2), Duration::ZERO);
+        assert_eq!(note(2, second), second);
+        assert_eq!(note(5, 2 * second), 3 * second);
+        assert_eq!(note(9, Duration::ZERO), 2 * second);
+        assert_eq!(note(70, 60 * second), 7 * second);
+        assert_eq!(note(77, Duration::ZERO), Duration::ZERO);
     }
 }

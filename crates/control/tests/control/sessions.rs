@@ -118,6 +118,25 @@ async fn session_is_closed_when_heartbeats_stop() {
 }
 
 #[tokio::test]
+async fn replica_does_not_count_its_own_pause_as_the_silence_of_a_node() {
+    let timeout = Duration::from_secs(3);
+    let timings = Timings {
+        heartbeat_timeout: timeout,
+        ..quick()
+    };
+    let cluster = Cluster::found_with(timings, Limits::default()).await;
+    let node = cluster.node("m").await;
+    let session = node.attach(&cluster, &[]).await.unwrap();
+    let outgoing = session.outgoing();
+    // This stops all of the replica's tasks. Its watchdog then runs before the node's heartbeat is read.
+    #[allow(clippy::disallowed_methods)]
+    std::thread::sleep(timeout + timings.heartbeat_interval);
+    let early = palyra_platform::timeout(2 * timings.heartbeat_interval, outgoing.next()).await;
+    assert!(early.is_err(), "{early:?}");
+    assert_eq!(next(&outgoing).await, Some(goodbye(End::Silent)));
+}
+
+#[tokio::test]
 async fn stalled_session_is_closed_without_blocking_callers() {
     let limits = Limits {
         outbound: 4,
