@@ -26,8 +26,11 @@ pub(crate) struct Kind {
     pub(crate) transport: &'static str,
     /// Whether the nodes offer `bundle.install`.
     pub(crate) installs: bool,
-    /// If not 0, only this many nodes run at the replicas' priority. Real nodes do not take the replicas' cores.
+    /// The number of nodes that have a process of their own, so that they do not wait behind the others.
     pub(crate) favoured: usize,
+    /// Whether the other nodes run below the replicas' priority. Real nodes do not take the replicas' cores. But while
+    /// the replicas keep all cores busy, such nodes fall silent.
+    pub(crate) yields: bool,
 }
 
 impl Kind {
@@ -37,6 +40,7 @@ impl Kind {
             transport,
             installs: false,
             favoured: 0,
+            yields: false,
         }
     }
 }
@@ -73,7 +77,11 @@ impl Fleet {
         let (mut hosts, mut readers, mut device_ids) = (Vec::new(), JoinSet::new(), Vec::new());
         for share in shares.filter(|share| !share.is_empty()) {
             let (first, mut command) = (device_ids.len(), Command::new("nice"));
-            let niceness = if first > 0 && kind.favoured > 0 { "10" } else { "0" };
+            let niceness = if kind.yields && first >= kind.favoured {
+                "10"
+            } else {
+                "0"
+            };
             command.args(["-n", niceness]).arg(std::env::current_exe()?);
             command.args(["host", &replicas, kind.transport, &first.to_string()]);
             command.args(kind.installs.then_some("--installs"));

@@ -16,7 +16,7 @@ use super::probe::Probe;
 use super::{Conditions, IDLE};
 use crate::report::Report;
 use crate::rollout::work::rollout;
-use crate::sim::fleet::Fleet;
+use crate::sim::fleet::{Fleet, Kind};
 use crate::sim::pair::enrol;
 use crate::versus::median;
 use crate::{Keep, fleet, say, usage};
@@ -69,7 +69,7 @@ struct Sample {
     total_cpu: f64,
     /// The p99 of an operator's single jobs during the command.
     operator_p99_ms: f64,
-    /// The sessions that began during the command, because a node took a late answer for a lost replica.
+    /// The sessions that began during the command, because a message was late.
     attaches: u64,
     offline: u32,
 }
@@ -139,7 +139,11 @@ async fn measure(args: &Args, programs: Programs, dir: &Path, keep: Keep) -> Res
     let cluster = Cluster::start_with(programs, Some(dir), Network::loopback()?, 3, settings).await?;
     let identities = enrol(&cluster, usize::try_from(args.nodes)?, true).await?;
     say(&format!("attaching {} nodes", args.nodes));
-    let fleet = Fleet::start(&cluster, &identities, args.conditions.kind(), fleet::ATTACH).await?;
+    let kind = Kind {
+        yields: false,
+        ..args.conditions.kind()
+    };
+    let fleet = Fleet::start(&cluster, &identities, kind, fleet::ATTACH).await?;
     drop(identities);
     let mut marks = OfflineMarks::follow(&cluster, &fleet).await?;
     sleep(IDLE).await;

@@ -84,6 +84,7 @@ impl Conditions {
     fn kind(&self) -> Kind {
         Kind {
             favoured: probe::TARGETS,
+            yields: true,
             ..Kind::over(if self.quic { "quic" } else { "auto" })
         }
     }
