@@ -126,6 +126,14 @@ impl Core {
         let _ = platform::timeout(limit, changes.changed()).await;
     }
 
+    /// Like [`Core::changed`], but returns at once if the leader is no longer `tried`.
+    pub(crate) async fn changed_from(&self, tried: Option<u64>, limit: Duration) {
+        let mut changes = self.role_changes.subscribe();
+        if self.leader_hint() == tried {
+            let _ = platform::timeout(limit, changes.changed()).await;
+        }
+    }
+
     /// Waits until the entry at `index` is applied locally. Returns false if `limit` elapses first.
     pub(crate) async fn wait_applied(&self, index: u64, limit: Duration) -> bool {
         let mut applied: watch::Receiver<u64> = self.machine.watch();

@@ -107,6 +107,7 @@ impl Core {
                     unavailable()
                 });
             }
+            let tried = self.leader_hint();
             match self.attempt(&bytes, Urgency::of(envelope), left).await {
                 Attempt::Done { index, answer } => {
                     return Ok(Committed {
@@ -120,8 +121,8 @@ impl Core {
                 Attempt::Stopped => ambiguous = true,
                 Attempt::NotLeader(_) => {}
             }
-            self.changed(RETRY.min(end.saturating_duration_since(platform::now())))
-                .await;
+            let pause = RETRY.min(end.saturating_duration_since(platform::now()));
+            self.changed_from(tried, pause).await;
         }
     }
 

@@ -143,6 +143,7 @@ async fn rounds(core: Arc<Core>) {
             }
             std::mem::take(&mut gate.waiting)
         };
+        let tried = core.leader_hint();
         match core.round().await {
             Some(index) => {
                 for waiter in waiting {
@@ -152,7 +153,7 @@ async fn rounds(core: Arc<Core>) {
             }
             None => {
                 core.reads.gate().waiting.extend(waiting);
-                core.changed(RETRY).await;
+                core.changed_from(tried, RETRY).await;
             }
         }
     }

@@ -62,6 +62,9 @@ impl Control {
                 if let Ok(Answer::Digest(taken)) = asked.await {
                     self.note_silent(&taken);
                 }
+                if self.replica().leader() != Some(leader) && !self.is_stopping() {
+                    continue;
+                }
             }
             tokio::select! {
                 biased;
