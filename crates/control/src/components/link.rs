@@ -58,6 +58,8 @@ pub(crate) struct Link {
     pub(crate) job_at: Option<Instant>,
     /// When a job that is not a query last started or ended.
     change_at: Option<Instant>,
+    /// When the result of such a job last arrived.
+    change_ended_at: Option<Instant>,
     /// The queries that were sent, and have no result yet.
     open_queries: Vec<Id>,
 }
@@ -80,6 +82,7 @@ impl Link {
             usage,
             job_at: None,
             change_at: None,
+            change_ended_at: None,
             open_queries: Vec::new(),
         })
     }
@@ -125,8 +128,18 @@ impl Link {
             JobEvent::ResultArrived(id) if self.open_queries.contains(&id) => {
                 self.open_queries.retain(|open| *open != id);
             }
+            JobEvent::ResultArrived(_) => {
+                self.change_at = Some(now);
+                self.change_ended_at = Some(now);
+            }
             _ => self.change_at = Some(now),
         }
+    }
+
+    /// Whether the node has just finished a change. A rollout then relies on learning in time that it is cut off.
+    pub(crate) fn is_settling(&self, now: Instant) -> bool {
+        self.change_ended_at
+            .is_some_and(|at| now.saturating_duration_since(at) < WATCHED)
     }
 
     /// Whether a job is so recent that a standard link has the fixed timeout.
@@ -245,6 +258,23 @@ mod tests {
         assert_eq!(after(JobEvent::ResultArrived(first), 61), (7, false));
         after(JobEvent::QuerySent(second), 61);
         assert_eq!(after(JobEvent::ResultArrived(second), 62), (45, true));
+    }
+
+    #[tokio::test]
+    async fn link_settles_only_after_the_result_of_a_change() {
+        let (timings, now) = (Timings::default(), palyra_platform::now());
+        let mut link = Link::grant(&timings, "standard", secs(600), LinkUsage::default()).unwrap();
+        let query = Id::from_bytes([1; 16]);
+        for event in [
+            JobEvent::ChangeSent,
+            JobEvent::QuerySent(query),
+            JobEvent::ResultArrived(query),
+        ] {
+            link.job(event, Duration::ZERO, now);
+            assert!(!link.is_settling(now));
+        }
+        link.job(JobEvent::ResultArrived(Id::ZERO), Duration::ZERO, now);
+        assert!(link.is_settling(now + secs(59)) && !link.is_settling(now + WATCHED));
     }
 
     #[tokio::test]

@@ -95,7 +95,9 @@ impl Control {
         } else {
             entry.silence()
         };
-        let patience = self.patience(entry, silence) + own_lag;
+        let patience = self.patience(entry, silence);
+        let may_wait = (entry.link.lock().as_ref()).is_some_and(|link| !link.is_settling(now));
+        let excused = if may_wait { own_lag } else { Duration::ZERO };
         let stalled = entry.outbox.stalled();
         // Deliberate bug for the fault harness: a stream stays open after its certificate expires.
         let unwatched = palyra_fault::planted("expiry-unwatched");
@@ -105,7 +107,7 @@ impl Control {
             entry.peer.not_after_ms
         };
         let left = expires.saturating_sub(platform::wall_ms());
-        let end = if silence > patience {
+        let end = if silence > patience + excused {
             Some(End::Silent)
         } else if stalled > timings.stall_timeout {
             Some(End::SlowReader)

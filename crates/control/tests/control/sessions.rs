@@ -122,11 +122,17 @@ async fn replica_does_not_count_its_own_pause_as_the_silence_of_a_node() {
     let timeout = Duration::from_secs(3);
     let timings = Timings {
         heartbeat_timeout: timeout,
+        idle_heartbeat: None,
         ..quick()
     };
     let cluster = Cluster::found_with(timings, Limits::default()).await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
+    let link = palyra_proto::node::v1::LinkInfo {
+        kind: "standard".to_owned(),
+        ..Default::default()
+    };
+    session.grant_link(&link, &mut Default::default());
     let outgoing = session.outgoing();
     // This stops all of the replica's tasks. Its watchdog then runs before the node's heartbeat is read.
     #[allow(clippy::disallowed_methods)]
