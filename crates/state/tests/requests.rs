@@ -447,3 +447,23 @@ fn node_with_few_requests_in_each_hour_never_uses_the_shared_table() {
         assert_eq!(meta(&world.state).automatic_requests_seen, before);
     }
 }
+
+#[test]
+fn removed_device_keeps_its_floor_but_no_replies() {
+    let mut world = World::born();
+    raise_to_level_7(&mut world);
+    world.pair("n1");
+    world.advance(1);
+    let last = id_at(world.at, 1 << 30);
+    assert_eq!(register(&mut world, last, 1), Ok(false));
+    let remove = palyra_state::identity::RemoveDevice {
+        device_id: world.id("n1"),
+        reason: String::new(),
+        revoke: true,
+    };
+    world.accept(operator("root"), remove);
+    let requesters = tables::RECENT_REQUESTS.ids(&world.state, (), None, 9);
+    assert_eq!(requesters.len(), 1);
+    let record = tables::RECENT_REQUESTS.get(&world.state, requesters[0]).unwrap();
+    assert_eq!((record.floor, record.replies.len()), (last, 0));
+}

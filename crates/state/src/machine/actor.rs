@@ -62,9 +62,18 @@ impl Actor {
                 self.to_string()
             }
         };
-        let digest = Digest::of(name.as_bytes()).to_bytes();
-        Id::from_slice(&digest[..16]).unwrap_or(Id::ZERO)
+        dedup_key_of(&name)
     }
+
+    /// The [`Actor::dedup_key`] of a node.
+    pub(crate) fn dedup_key_of_node(device_id: Id) -> Id {
+        dedup_key_of(&format!("node/{device_id}"))
+    }
+}
+
+fn dedup_key_of(name: &str) -> Id {
+    let digest = Digest::of(name.as_bytes()).to_bytes();
+    Id::from_slice(&digest[..16]).unwrap_or(Id::ZERO)
 }
 
 impl fmt::Display for Actor {

@@ -19,6 +19,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 pub use recent::Recent;
+pub(crate) use recent::evict_replies_of;
 
 use crate::actor::Actor;
 use crate::command::Envelope;

@@ -111,6 +111,7 @@ pub(super) fn remove(txn: &mut Txn<'_>, command: &RemoveDevice) -> Result<Reply,
     rename(txn, id, &known.name, "");
     nodes::forget(txn, id);
     workers::forget(txn, id);
+    crate::dedup::evict_replies_of(txn, id);
     Ok(answer(known.revoked_index, false, cancelled))
 }
 

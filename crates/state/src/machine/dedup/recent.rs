@@ -10,6 +10,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::{Answer, Lookup, Seen, check_new_id, corrected_floor, may_be_retried};
+use crate::actor::Actor;
 use crate::command::Envelope;
 use crate::ids::Id;
 use crate::limits;
@@ -153,6 +154,15 @@ impl Recent {
         } else {
             None
         }
+    }
+}
+
+/// Evicts the replies of a removed device, which makes no further request that would do so. Its floor stays.
+pub(crate) fn evict_replies_of(txn: &mut Txn<'_>, device_id: Id) {
+    let requester = Actor::dedup_key_of_node(device_id);
+    if let Some(mut recent) = RECENT_REQUESTS.get(txn, requester) {
+        recent.evict_before(txn.now.saturating_add(1));
+        txn.put(&RECENT_REQUESTS, requester, &recent);
     }
 }
 
