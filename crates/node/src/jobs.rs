@@ -476,9 +476,16 @@ impl Jobs {
         self.held.values().filter_map(due).min()
     }
 
-    /// Stops accepting new jobs.
+    /// Stops accepting new jobs. Pending Acks become due, so that the agent does not wait for them.
     pub(crate) fn begin_stop(&mut self) {
         self.stopping = true;
+        for state in self.held.values_mut() {
+            if let State::Running(running) = state
+                && let Some(ack_at) = &mut running.ack_at
+            {
+                *ack_at = Instant::now().min(*ack_at);
+            }
+        }
     }
 
     /// Whether any job is running.

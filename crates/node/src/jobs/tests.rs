@@ -450,6 +450,7 @@ async fn non_idempotent_job_stopped_by_shutdown_is_reported_as_failed() {
     bench.jobs.assign(assignment("A", "slow"));
     held.opened().await;
     bench.jobs.begin_stop();
+    assert!(matches!(bench.jobs.overdue(Instant::now())[..], [Body::Ack(_)]));
     bench.jobs.abort().await;
     assert_eq!(result_of(&mut bench).await.error_code, "agent_stopped");
 }
