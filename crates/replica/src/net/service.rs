@@ -504,3 +504,33 @@ fn encode_append_reply(links: &Links, result: AppendResult, claim: Option<Claim>
     .encode_to_vec()
     .into()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_reply_that_may_wait_is_held_until_the_next_one_or_the_limit() {
+        let (sender, replies) = futures::channel::mpsc::unbounded();
+        let mut sent = in_pairs(replies.boxed()).boxed();
+        let reply = |number: u8, may_wait: bool| sender.unbounded_send((number, may_wait)).unwrap();
+
+        reply(1, false);
+        assert_eq!(sent.next().now_or_never(), Some(Some(1)));
+
+        reply(2, true);
+        assert_eq!(sent.next().now_or_never(), None);
+        reply(3, true);
+        assert_eq!(sent.next().now_or_never(), Some(Some(2)));
+        assert_eq!(sent.next().now_or_never(), Some(Some(3)));
+
+        reply(4, true);
+        let began = platform::now();
+        assert_eq!(sent.next().await, Some(4));
+        assert!((NEXT_REPLY..2 * NEXT_REPLY).contains(&began.elapsed()));
+
+        reply(5, true);
+        sender.close_channel();
+        assert_eq!(sent.collect::<Vec<_>>().await, [5]);
+    }
+}

@@ -22,6 +22,8 @@ use crate::raft::types::{LogCommand, Membership, Responder, TypeConfig};
 /// A peer is near if it has responded this quickly within [`NEAR_FOR`]. Load delays most responses, but not all.
 const NEAR: Duration = Duration::from_millis(2);
 const NEAR_FOR: Duration = Duration::from_secs(60);
+/// A near peer that has not responded at all for this long does not count, because commits then wait for a far one.
+const SILENT: Duration = Duration::from_secs(1);
 
 type Written = ClientWriteResult<TypeConfig>;
 
@@ -54,8 +56,13 @@ pub(crate) struct Rounds {
     /// How many commands have entered the queue, and how many have left it.
     queued: AtomicU64,
     taken: AtomicU64,
-    /// When each peer last responded within [`NEAR`].
-    near_at: Mutex<BTreeMap<u64, Instant>>,
+    near: Mutex<BTreeMap<u64, NearPeer>>,
+}
+
+/// When a peer last responded within [`NEAR`], and when it last responded at all.
+struct NearPeer {
+    quick_at: Instant,
+    responded_at: Instant,
 }
 
 #[derive(Default)]
@@ -96,17 +103,26 @@ impl Rounds {
 
     /// Records how long a peer took to respond to an append or a heartbeat.
     pub(crate) fn note_round_trip(&self, peer: u64, round_trip: Duration) {
+        let now = platform::now();
+        let mut peers = self.near.locked();
         if round_trip <= NEAR {
-            self.near_at.locked().insert(peer, platform::now());
+            let near = NearPeer {
+                quick_at: now,
+                responded_at: now,
+            };
+            peers.insert(peer, near);
+        } else if let Some(near) = peers.get_mut(&peer) {
+            near.responded_at = now;
         }
     }
 
     fn is_majority_near(&self, members: &Membership, me: u64) -> bool {
-        let mut near_at = self.near_at.locked();
-        near_at.retain(|_, at| at.elapsed() < NEAR_FOR);
+        let now = platform::now();
+        let mut peers = self.near.locked();
+        peers.retain(|_, peer| now - peer.quick_at < NEAR_FOR);
         let near = members
             .voter_ids()
-            .filter(|id| *id == me || near_at.contains_key(id));
+            .filter(|id| *id == me || peers.get(id).is_some_and(|peer| now - peer.responded_at < SILENT));
         2 * near.count() > members.voter_ids().count()
     }
 }
@@ -202,7 +218,12 @@ mod tests {
         rounds.note_round_trip(3, NEAR);
         rounds.note_round_trip(3, 10 * NEAR);
         assert!(rounds.is_majority_near(&members, 1));
+        platform::sleep(SILENT).await;
+        assert!(!rounds.is_majority_near(&members, 1), "the near peer is down");
+        rounds.note_round_trip(3, 10 * NEAR);
+        assert!(rounds.is_majority_near(&members, 1));
         platform::sleep(NEAR_FOR).await;
+        rounds.note_round_trip(3, 10 * NEAR);
         assert!(!rounds.is_majority_near(&members, 1));
     }
 }
