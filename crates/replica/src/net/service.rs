@@ -513,7 +513,7 @@ mod tests {
     async fn only_a_reply_that_may_wait_is_held_until_the_next_one_or_the_limit() {
         let (sender, replies) = futures::channel::mpsc::unbounded();
         let mut sent = in_pairs(replies.boxed()).boxed();
-        let reply = |number: u8, may_wait: bool| sender.unbounded_send((number, may_wait)).unwrap();
+        let reply = |number: u8, may_wait: bool| assert!(sender.unbounded_send((number, may_wait)).is_ok());
 
         reply(1, false);
         assert_eq!(sent.next().now_or_never(), Some(Some(1)));
