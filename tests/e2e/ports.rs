@@ -145,6 +145,25 @@ fn only_listed_ports_are_reached_and_only_while_they_are_listed() {
 }
 
 #[test]
+fn reload_says_registered_only_if_the_cluster_lists_the_new_port() {
+    let lab = cluster(1, &["grpc"]);
+    // The cluster refuses the reports of a node that changes its ports too often.
+    for round in 0..100 {
+        let port = format!("port-{round}");
+        let entry = format!("[[port]]\nname = '{port}'\naddress = 80\n");
+        std::fs::write(lab.path().join("ports.toml"), entry).unwrap();
+        let reloaded = lab.json("node reload --data-dir grpc");
+        let is_listed = lab.json("node get grpc")["ports"][0] == port.as_str();
+        assert_eq!(reloaded["registered"], is_listed, "{port}");
+        if !is_listed {
+            assert!(round > 0);
+            return;
+        }
+    }
+    panic!("no report was refused");
+}
+
+#[test]
 fn faulty_entry_for_ssh_does_not_fall_back_to_the_unlimited_option() {
     let mut lab = cluster(1, &["grpc"]);
     lab.stop("grpc");

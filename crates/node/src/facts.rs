@@ -79,8 +79,7 @@ pub(crate) struct Reporter {
 #[derive(Default)]
 pub(crate) struct Extra {
     facts: watch::Sender<Facts>,
-    /// Whether a change has not been sent yet.
-    is_pending: watch::Sender<bool>,
+    delivery: watch::Sender<Delivery>,
     /// Whether the agent has just started, and is still looking at its bundles.
     is_incomplete: watch::Sender<bool>,
     packages: inventory::Packages,
@@ -89,6 +88,16 @@ pub(crate) struct Extra {
     serial: OnceCell<Option<String>>,
     /// The booted slot and the version of its image, once the root runner has answered.
     slot: OnceCell<Facts>,
+}
+
+/// What became of the last change of the [`Extra`] facts.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Delivery {
+    #[default]
+    Done,
+    Pending,
+    /// The report is retried after a backoff.
+    Failed,
 }
 
 /// The part of the agent that sets a fact.
@@ -126,9 +135,9 @@ impl Extra {
                     .filter(|(name, _)| Group::of(name) != group),
             );
             let is_new = *old != facts;
-            // Without a session, the next one begins with a report.
-            self.is_pending
-                .send_modify(|is_pending| *is_pending |= is_new && self.facts.receiver_count() > 0);
+            if is_new {
+                self.expect_report();
+            }
             *old = facts;
             is_new
         });
@@ -143,8 +152,19 @@ impl Extra {
 
     /// Has all facts read and reported at once, as after a job that may have changed packages.
     pub(crate) fn read_again(&self) {
-        self.is_pending.send_replace(self.facts.receiver_count() > 0);
+        self.expect_report();
         self.facts.send_modify(|_| {});
+    }
+
+    /// Makes [`Extra::sent`] wait. Without a session it does not, because the next one begins with a report.
+    fn expect_report(&self) {
+        let has_session = self.facts.receiver_count() > 0;
+        let delivery = if has_session {
+            Delivery::Pending
+        } else {
+            Delivery::Done
+        };
+        self.delivery.send_replace(delivery);
     }
 
     /// Adds the inventory, and the values that only root can read, to the machine's facts.
@@ -178,10 +198,11 @@ impl Extra {
         .await;
     }
 
-    /// Waits until the cluster has the last change, for at most [`EXTRA_WAIT`].
-    pub(crate) async fn sent(&self) {
-        let mut is_pending = self.is_pending.subscribe();
-        let _ = timeout(EXTRA_WAIT, async { drop(is_pending.wait_for(|it| !it).await) }).await;
+    /// Waits for the report of the last change, for at most [`EXTRA_WAIT`]. Returns false if it failed or took longer.
+    pub(crate) async fn sent(&self) -> bool {
+        let mut delivery = self.delivery.subscribe();
+        let ended = timeout(EXTRA_WAIT, delivery.wait_for(|state| *state != Delivery::Pending)).await;
+        matches!(ended, Ok(Ok(state)) if *state == Delivery::Done)
     }
 }
 
@@ -212,13 +233,13 @@ impl Reporter {
         servers: Arc<Servers>,
     ) {
         self.stop();
+        self.extra.delivery.send_replace(Delivery::Done);
         if stored.is_empty() {
             return;
         }
         let (connection, device_id) = (connection.clone(), device_id.to_owned());
         let (extra, own, machine) = (Arc::clone(&self.extra), Arc::clone(&self.extra), self.machine);
         let mut changes = extra.facts.subscribe();
-        extra.is_pending.send_replace(false);
         let turn = Arc::new(tokio::sync::Mutex::new(()));
         let send = move |facts: Facts| {
             let (connection, device_id, extra) = (connection.clone(), device_id.clone(), Arc::clone(&extra));
@@ -287,7 +308,9 @@ async fn report(connection: &Connection, device_id: String, extra: &Extra, sent:
     let answer = timeout(link::stretch(CALL), connection.report_facts(request)).await;
     tracing::debug!(?answer, "reported the facts");
     let mut is_complete = false;
+    let mut delivery = Delivery::Failed;
     if let Ok(Ok(stored)) = answer {
+        delivery = Delivery::Done;
         extra.excerpts.accepted(&sent, excerpts);
         // A cluster that is still being upgraded gets the newer facts with a retry.
         is_complete = (stored.has_checks || !has_checks) && (stored.has_added_facts || !has_added_facts);
@@ -301,7 +324,7 @@ async fn report(connection: &Connection, device_id: String, extra: &Extra, sent:
         .iter()
         .all(|(name, value)| sent.get(name) == Some(value))
     {
-        extra.is_pending.send_replace(false);
+        extra.delivery.send_replace(delivery);
     }
     is_complete
 }

@@ -13,7 +13,7 @@ use palyra_capability::{self as capability, Capability, Outcome};
 use palyra_host::error::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::agent::setup::{self, Setup, announce};
 use crate::base::status::AgentStatus;
@@ -44,7 +44,7 @@ pub struct Reloaded {
     pub removed: Vec<String>,
     /// Programs and MCP servers that cannot be started, each with the reason.
     pub obstacles: Vec<String>,
-    /// Whether the cluster has the new capabilities. If not, the agent registers them as soon as it can.
+    /// Whether the cluster has the new capabilities and ports. If not, the agent registers them as soon as it can.
     pub registered: bool,
 }
 
@@ -128,7 +128,14 @@ impl Reloads {
     /// Reloads, and waits until the cluster has the result or [`SETTLE`] has passed.
     pub(crate) async fn run(&self) -> Result<Reloaded> {
         let (reloaded, reloader) = self.apply(Reloader::apply).await?;
-        Ok(reloader.settle(reloaded).await)
+        let deadline = Instant::now() + SETTLE;
+        let mut reloaded = reloader.settle(reloaded).await;
+        if reloaded.registered {
+            // Ports and the owner's choices reach the cluster as facts, apart from the registration.
+            let reported = timeout_at(deadline, reloader.executor.machine.facts.sent());
+            reloaded.registered = reported.await.unwrap_or(false);
+        }
+        Ok(reloaded)
     }
 
     /// Reloads after each change of `requests`, until its sender is dropped.
