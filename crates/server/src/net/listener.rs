@@ -7,7 +7,6 @@
 mod accept;
 mod limiter;
 pub(crate) mod proxy_protocol;
-mod quiet;
 mod replay;
 
 use std::future::Future;

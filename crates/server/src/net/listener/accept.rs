@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::limiter::{ConnectionLimiter, ConnectionPermit};
-use super::{Limits, Throttle, proxy_protocol, quiet};
+use super::{Limits, Throttle, proxy_protocol};
 use crate::base::config::Config;
 
 /// How long an accept loop pauses when the process has no file descriptor left.
@@ -98,8 +98,7 @@ impl Port {
         self.entrance.clone()
     }
 
-    /// Waits for the next connection. `limiter` counts the open ones.
-    async fn next(&mut self, limiter: &ConnectionLimiter) -> io::Result<Next> {
+    async fn next(&mut self) -> io::Result<Next> {
         let accepting = async {
             match &self.socket {
                 Some(socket) => socket.accept().await,
@@ -113,12 +112,7 @@ impl Port {
         if let Err(error) = set_options(&tcp) {
             tracing::debug!(%source, %error, "cannot set socket options");
         }
-        let pipe: Box<dyn Pipe> = if limiter.open() >= quiet::CROWD {
-            Box::new(quiet::Socket::new(tcp))
-        } else {
-            Box::new(tcp)
-        };
-        let address = source.ip().to_canonical();
+        let (pipe, address) = (Box::new(tcp), source.ip().to_canonical());
         if self.proxies.iter().any(|network| network.contains(address)) {
             return Ok(Next::FromProxy(Arrival { pipe, source }));
         }
@@ -203,7 +197,7 @@ impl Acceptor {
                     continue;
                 }
             };
-            match port.next(&gate.limiter).await {
+            match port.next().await {
                 Ok(Next::Direct(arrival)) => gate.enter(arrival, false, slot),
                 Ok(Next::Passed(arrival)) => gate.enter(arrival, true, slot),
                 Ok(Next::FromProxy(arrival)) => {

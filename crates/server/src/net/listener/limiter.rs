@@ -51,11 +51,6 @@ impl ConnectionLimiter {
         *self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The number of open connections.
-    pub(super) fn open(&self) -> usize {
-        self.lock().total
-    }
-
     fn lock(&self) -> std::sync::MutexGuard<'_, Usage> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
