@@ -134,7 +134,12 @@ impl SmallDisk {
     /// Fills the file system until `mib` MiB are left.
     fn leave(&self, mib: u64) {
         let found = nix::sys::statvfs::statvfs(&self.0).unwrap();
-        let mut ballast = std::fs::File::create_new(self.0.join("ballast")).unwrap();
+        let path = self.0.join("ballast");
+        let mut ballast = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(path)
+            .unwrap();
         let block = vec![7; 1 << 20];
         for _ in mib..(found.blocks_available() * found.fragment_size()) >> 20 {
             ballast.write_all(&block).unwrap();
@@ -169,7 +174,7 @@ async fn condition(cluster: &Cluster, name: &str, holds: bool) {
 async fn fills_up(cluster: &Cluster, disk: &SmallDisk, device_id: &str) {
     disk.leave(30);
     condition(cluster, "DiskLow", true).await;
-    disk.free();
+    // Add to the ballast. A deleted one keeps its space while a process that another test is starting has it open.
     disk.leave(9);
     condition(cluster, "DiskFull", true).await;
     let third = cluster.node_addr(3);
