@@ -439,12 +439,14 @@ fn node_with_few_requests_in_each_hour_never_uses_the_shared_table() {
     let mut world = World::born();
     raise_to_level_7(&mut world);
     world.pair("n1");
-    let before = meta(&world.state).automatic_requests_seen;
+    let before = meta(&world.state);
     for version in 0..2 * limits::DEDUP_RECENT as u64 {
         world.advance(HOUR / 4);
         let id = id_at(world.at, 1 << 30);
         assert_eq!(register(&mut world, id, version), Ok(false));
-        assert_eq!(meta(&world.state).automatic_requests_seen, before);
+        let after = meta(&world.state);
+        assert_eq!(after.automatic_requests_seen, before.automatic_requests_seen);
+        assert_eq!(after.requests_seen, before.requests_seen);
     }
 }
 
