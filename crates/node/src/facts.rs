@@ -90,7 +90,7 @@ pub(crate) struct Extra {
     slot: OnceCell<Facts>,
 }
 
-/// What became of the last change of the [`Extra`] facts.
+/// The state of the report of the last change to the [`Extra`] facts.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Delivery {
     #[default]
