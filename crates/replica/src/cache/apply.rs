@@ -112,6 +112,10 @@ pub(super) fn entry_size(key: &[u8], value: Option<&Bytes>) -> usize {
     128 + key.len() + value.map_or(0, Bytes::len)
 }
 
+fn is_too_large(value: Option<&Bytes>) -> bool {
+    value.is_some_and(|value| value.len() > VALUE_MAX)
+}
+
 impl KeyCache {
     fn get(&mut self, key: &[u8], read: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
         if let Some(value) = self.young.get(key) {
@@ -123,26 +127,39 @@ impl KeyCache {
     }
 
     fn keep(&mut self, key: Vec<u8>, value: Option<Bytes>) {
-        if value.as_ref().is_some_and(|value| value.len() > VALUE_MAX) {
+        if is_too_large(value.as_ref()) {
             return;
         }
         self.bytes += entry_size(&key, value.as_ref());
         self.young.insert(key, value);
+        self.evict_if_full();
+    }
+
+    fn evict_if_full(&mut self) {
         if self.bytes > KEY_CACHE_BYTES {
-            self.old = std::mem::take(&mut self.young);
+            // Reuse the table, because growing a new one would hash each key several times.
+            std::mem::swap(&mut self.young, &mut self.old);
+            self.young.clear();
             self.bytes = 0;
         }
     }
 
     /// Updates a key only if it is cached. Other keys, such as journal rows, are rarely read back.
     fn change(&mut self, key: &[u8], value: &Option<Bytes>) {
-        let known = self
-            .young
-            .remove_entry(key)
-            .or_else(|| self.old.remove_entry(key));
-        if let Some((key, _)) = known {
-            self.keep(key, value.clone());
+        let Some(cached) = self.young.get_mut(key) else {
+            if let Some((key, _)) = self.old.remove_entry(key) {
+                self.keep(key, value.clone());
+            }
+            return;
+        };
+        self.bytes -= entry_size(key, cached.as_ref());
+        if is_too_large(value.as_ref()) {
+            self.young.remove(key);
+            return;
         }
+        cached.clone_from(value);
+        self.bytes += entry_size(key, value.as_ref());
+        self.evict_if_full();
     }
 }
 
@@ -234,5 +251,19 @@ mod tests {
         assert_eq!(keys.get(b"used", value), None);
         let large = keys.get(b"large", || Some(Bytes::from(vec![1; VALUE_MAX + 1])));
         assert!(large.is_some() && !keys.young.contains_key(&b"large"[..]));
+    }
+
+    #[test]
+    fn rewriting_one_key_evicts_no_other_and_leaves_no_outdated_value() {
+        let mut keys = KeyCache::default();
+        let value = |size| Some(Bytes::from(vec![1; size]));
+        keys.get(b"other", || None);
+        keys.get(b"rewritten", || None);
+        for _ in 0..3 * KEY_CACHE_BYTES / VALUE_MAX {
+            keys.change(b"rewritten", &value(VALUE_MAX));
+        }
+        keys.get(b"other", || panic!("it was evicted"));
+        keys.change(b"rewritten", &value(VALUE_MAX + 1));
+        assert_eq!(keys.get(b"rewritten", || value(7)), value(7));
     }
 }

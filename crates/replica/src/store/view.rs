@@ -231,7 +231,11 @@ impl<'a> Overlay<'a> {
     }
 
     pub(crate) fn absorb(&mut self, writes: Writes) {
-        self.writes.extend(writes);
+        if self.writes.is_empty() {
+            self.writes = writes;
+        } else {
+            self.writes.extend(writes);
+        }
     }
 
     /// Returns the pending writes, and the cache updated with them.
