@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
-use palyra_replica::{Peer, Status};
+use palyra_replica::{Peer, Status, Version};
 use palyra_state::cluster::{self, Replica as Record, ReplicaStatus};
 use palyra_state::nodes::{self, DetachReplica, Lapse};
 use palyra_state::{Id, Read, approvals, dispatch, limits, pairing};
@@ -59,6 +59,9 @@ struct Leading {
     /// The start of this leader's uninterrupted quorum contact. Nodes may have been unable to reconnect before then.
     steady_since: Instant,
     membership: Membership,
+    /// The earliest time at which a disconnected node is late, in this version of the state. Each node that has
+    /// returned leaves a deleted key in that index, so an idle leader does not scan it again.
+    next_late: Option<(Version, Option<u64>)>,
 }
 
 impl Control {
@@ -121,6 +124,7 @@ impl Control {
                 since: platform::now(),
                 steady_since: platform::now(),
                 membership: Membership::default(),
+                next_late: None,
             });
             leading.membership.is_changing = false;
             if !self.acts_as_leader() {
@@ -129,8 +133,11 @@ impl Control {
                 let status = self.replica().status();
                 log_failure("lost replicas", self.detach_lost(&status, leading).await);
                 log_failure("lost connections", self.abandon_lost(&status, leading).await);
-                self.observe_arrivals(leading.since, leading.steady_since);
-                log_failure("nodes that are late", self.give_up_late(&status, leading).await);
+                let is_any_late = self.is_any_node_late(leading);
+                self.observe_arrivals(leading.since, leading.steady_since, is_any_late);
+                if is_any_late {
+                    log_failure("nodes that are late", self.give_up_late(&status, leading).await);
+                }
                 let steady_for = leading.steady_since.elapsed();
                 let settled = self.settle_membership(steady_for, &mut leading.membership).await;
                 log_failure("membership", settled);
@@ -280,6 +287,17 @@ impl Control {
         leading.since.elapsed() > patience && heard.is_none_or(|age| age > patience)
     }
 
+    /// Whether a disconnected node has not reconnected in time.
+    fn is_any_node_late(&self, leading: &mut Leading) -> bool {
+        let view = self.replica().view();
+        let next = match leading.next_late {
+            Some((version, next)) if version == view.version() => next,
+            _ => nodes::next_due(&view),
+        };
+        leading.next_late = Some((view.version(), next));
+        next.is_some_and(|at_ms| at_ms <= self.now_ms(&view))
+    }
+
     /// Advances the status of nodes that have not reconnected in time, in batches. Does nothing until this leader has
     /// been stable and no crowd has been returning for `suspect_for`, since nodes could not reconnect before, and until
     /// every replica with sessions has sent a liveness report or is lost.
@@ -306,9 +324,6 @@ impl Control {
     fn late_nodes(&self, leading: &Leading) -> Option<Vec<Id>> {
         let view = self.replica().view();
         let now = self.now_ms(&view);
-        if nodes::next_due(&view)? > now {
-            return None;
-        }
         let patience = self.timings().replica_lost_after;
         let elsewhere = self.liveness().attaching(leading.since, patience)?;
         let mut attaching: BTreeSet<Id> = elsewhere.into_iter().collect();

@@ -60,7 +60,7 @@ impl Control {
 
     /// On the leader: notes whether many nodes are still on their way back. It has led `since` then, and had a
     /// quorum since `steady`.
-    pub(crate) fn observe_arrivals(&self, since: Instant, steady: Instant) {
+    pub(crate) fn observe_arrivals(&self, since: Instant, steady: Instant, is_any_late: bool) {
         let view = self.replica().view();
         let replicas = cluster::replicas(&view).into_iter();
         let sessions = replicas.map(|it| nodes::session_count(&view, it.id)).sum();
@@ -70,7 +70,7 @@ impl Control {
         let is_crowd_late = || nodes::due(&view, self.now_ms(&view), crowd).len() >= crowd;
         let has_backlog = self.arrivals().keeps_waiting()
             || self.liveness().has_backlog(since, patience)
-            || (steady.elapsed() < LONGEST && is_crowd_late());
+            || (is_any_late && steady.elapsed() < LONGEST && is_crowd_late());
         self.arrivals()
             .observe(sessions, has_backlog, self.timings().suspect_for);
     }
