@@ -1,11 +1,11 @@
 //! [`ApplyCache`] keeps the records that apply reads most often in memory.
 //!
 //! Small tables that every entry reads are cached in full, so misses and range scans need no engine read either. For
-//! other tables, single keys are cached after their first read. Views never read this cache. Invariants: the cache
-//! belongs to one generation of the state; only apply writes that generation, and it passes every write to the cache;
-//! so the cache returns what the engine would.
+//! other tables, single keys are cached after their first read, and a table without rows is not read at all. Views
+//! never read this cache. Invariants: the cache belongs to one generation of the state; only apply writes that
+//! generation, and it passes every write to the cache; so the cache returns what the engine would.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Bound, ControlFlow};
 
@@ -27,6 +27,43 @@ pub(crate) struct ApplyCache {
     whole: BTreeMap<Vec<u8>, Bytes>,
     /// In a `RefCell` because reads update it, and a visitor that scans `whole` may read single keys.
     keys: RefCell<KeyCache>,
+    empty: EmptyTables,
+}
+
+/// Whether each table is empty, by its tag. The tables of unused features are, and apply asks them about each node.
+struct EmptyTables([Cell<Option<bool>>; 256]);
+
+impl Default for EmptyTables {
+    fn default() -> Self {
+        EmptyTables([const { Cell::new(None) }; 256])
+    }
+}
+
+impl EmptyTables {
+    /// Whether the key's table is empty. Only the first question about a table reads the engine.
+    fn covers(&self, state: &Generation<'_>, key: &[u8]) -> bool {
+        let Some(&tag @ ..u8::MAX) = key.first() else {
+            return false;
+        };
+        let known = &self.0[usize::from(tag)];
+        if let Some(is_empty) = known.get() {
+            return is_empty;
+        }
+        let mut is_empty = true;
+        state.scan(&[tag], &[tag + 1], &mut |_, _| {
+            is_empty = false;
+            ControlFlow::Break(())
+        });
+        known.set(Some(is_empty));
+        is_empty
+    }
+
+    /// Records that the key's table has a row. It does not count as empty again before the next start.
+    fn note_row(&mut self, key: &[u8]) {
+        if let Some(&tag) = key.first() {
+            self.0[usize::from(tag)].set(Some(false));
+        }
+    }
 }
 
 /// A cache of single keys, including absent ones. `young` holds the keys used since the last eviction.
@@ -41,6 +78,10 @@ struct KeyCache {
 /// Whether a key belongs to a fully cached table.
 fn is_whole(key: &[u8]) -> bool {
     key.first().is_some_and(|tag| tables::HOT.contains(tag))
+}
+
+fn is_read_back(key: &[u8]) -> bool {
+    key.first().is_some_and(|tag| tables::READ_BACK.contains(tag))
 }
 
 /// Whether the range `from..to` is within one fully cached table.
@@ -75,6 +116,9 @@ impl ApplyCache {
         if is_whole(key) {
             return self.whole.get(key).cloned();
         }
+        if self.empty.covers(state, key) {
+            return None;
+        }
         self.keys.borrow_mut().get(key, || state.get(key))
     }
 
@@ -95,6 +139,9 @@ impl ApplyCache {
     pub(crate) fn absorb(&mut self, writes: &Writes) {
         for (key, value) in writes {
             if !is_whole(key) {
+                if value.is_some() {
+                    self.empty.note_row(key);
+                }
                 self.keys.get_mut().change(key, value);
                 continue;
             }
@@ -144,11 +191,13 @@ impl KeyCache {
         }
     }
 
-    /// Updates a key only if it is cached. Other keys, such as journal rows, are rarely read back.
+    /// Updates a key if it is cached, or will be read soon. Other keys, such as journal rows, are rarely read back.
     fn change(&mut self, key: &[u8], value: &Option<Bytes>) {
         let Some(cached) = self.young.get_mut(key) else {
             if let Some((key, _)) = self.old.remove_entry(key) {
                 self.keep(key, value.clone());
+            } else if value.is_some() && is_read_back(key) {
+                self.keep(key.to_vec(), value.clone());
             }
             return;
         };
@@ -234,6 +283,34 @@ mod tests {
         assert_eq!(reloaded.whole, cache.whole);
         assert!(!cache.scan(&[0x30], &[0x31], &mut |_, _| ControlFlow::Continue(())));
         assert!(!cache.scan(&[tables::HOT[0]], &[0x30], &mut |_, _| ControlFlow::Continue(())));
+    }
+
+    #[test]
+    fn empty_table_and_row_that_is_read_back_need_no_read_of_the_engine() {
+        let engine = MemEngine::open(&Disk::new("unread")).unwrap();
+        let state = Generation {
+            source: &engine,
+            number: 3,
+        };
+        let value = |text: &'static str| Some(Bytes::from(text));
+        let row = |key: [u8; 2], text| Writes::from([(key.to_vec(), value(text))]);
+        // A write that bypasses the cache shows whether a later read reaches the engine.
+        let bypass = |key, text| write(&engine, &mut ApplyCache::default(), &row(key, text));
+        let mut cache = ApplyCache::default();
+        bypass([0x31, 1], "stored earlier");
+        cache.bind(&state);
+        assert_eq!(cache.get(&state, &[0x31, 1]), value("stored earlier"));
+
+        assert_eq!(cache.get(&state, &[0x30, 1]), None);
+        bypass([0x30, 2], "unseen");
+        assert_eq!(cache.get(&state, &[0x30, 2]), None);
+        write(&engine, &mut cache, &row([0x30, 1], "first"));
+        assert_eq!(cache.get(&state, &[0x30, 1]), value("first"));
+
+        let key = [tables::READ_BACK[0], 1];
+        write(&engine, &mut cache, &row(key, "written"));
+        bypass(key, "unseen");
+        assert_eq!(cache.get(&state, &key), value("written"));
     }
 
     #[test]

@@ -451,7 +451,13 @@ tables! {
 /// The tags of small, bounded tables that the apply cache may keep entirely in memory: deduplicated requests, pairing
 /// codes and requests, and closed approvals and grants. Entries often scan them from the start, which is slow in the
 /// storage engine because deleted keys pile up there.
-pub const HOT: [u8; 9] = [0x02, 0x03, 0x0B, 0x28, 0x29, 0x2A, 0x2B, 0x71, 0x72];
+///
+/// The counters of open dispatches are among them for another reason. Only busy nodes have rows there, and each new
+/// dispatch asks for its node's.
+pub const HOT: [u8; 11] = [0x02, 0x03, 0x0B, 0x28, 0x29, 0x2A, 0x2B, 0x3C, 0x44, 0x71, 0x72];
+
+/// The tags of the tables whose new rows a later entry usually reads soon, so that the apply cache keeps them.
+pub const READ_BACK: [u8; 2] = [DISPATCHES.tag, TARGETS.tag];
 
 /// The tags of the device and certificate tables. A node's access changes only when these tables do, or when a
 /// certificate expires.
