@@ -42,7 +42,7 @@ impl Default for EmptyTables {
 impl EmptyTables {
     /// Whether the key's table is empty. Only the first question about a table reads the engine.
     fn covers(&self, state: &Generation<'_>, key: &[u8]) -> bool {
-        let Some(&tag @ ..u8::MAX) = key.first() else {
+        let Some(&tag) = key.first().filter(|tag| **tag != u8::MAX) else {
             return false;
         };
         let known = &self.0[usize::from(tag)];
