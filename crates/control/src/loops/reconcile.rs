@@ -60,7 +60,7 @@ struct Leading {
     steady_since: Instant,
     membership: Membership,
     /// The earliest time at which a disconnected node is late, in this version of the state. Each node that has
-    /// returned leaves a deleted key in that index, so an idle leader does not scan it again.
+    /// returned leaves a deleted key in `nodes_due`, so an idle leader does not scan it again.
     next_late: Option<(Version, Option<u64>)>,
 }
 

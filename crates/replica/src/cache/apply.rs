@@ -30,7 +30,7 @@ pub(crate) struct ApplyCache {
     empty: EmptyTables,
 }
 
-/// Whether each table is empty, by its tag. The tables of unused features are, and apply asks them about each node.
+/// Whether each table is empty, by its tag. Apply looks up each node in the empty tables of unused features.
 struct EmptyTables([Cell<Option<bool>>; 256]);
 
 impl Default for EmptyTables {
@@ -40,7 +40,7 @@ impl Default for EmptyTables {
 }
 
 impl EmptyTables {
-    /// Whether the key's table is empty. Only the first question about a table reads the engine.
+    /// Whether the key's table is empty. Only the first call for a table reads the engine.
     fn covers(&self, state: &Generation<'_>, key: &[u8]) -> bool {
         let Some(&tag) = key.first().filter(|tag| **tag != u8::MAX) else {
             return false;

@@ -452,8 +452,8 @@ tables! {
 /// codes and requests, and closed approvals and grants. Entries often scan them from the start, which is slow in the
 /// storage engine because deleted keys pile up there.
 ///
-/// The counters of open dispatches are among them for another reason. Only busy nodes have rows there, and each new
-/// dispatch asks for its node's.
+/// The list also has `queue_lengths` and `loads`. They have rows only for nodes with open dispatches, and each new
+/// dispatch looks up its node in both.
 pub const HOT: [u8; 11] = [0x02, 0x03, 0x0B, 0x28, 0x29, 0x2A, 0x2B, 0x3C, 0x44, 0x71, 0x72];
 
 /// The tags of the tables whose new rows a later entry usually reads soon, so that the apply cache keeps them.

@@ -59,7 +59,7 @@ impl Control {
     }
 
     /// On the leader: notes whether many nodes are still on their way back. It has led `since` then, and had a
-    /// quorum since `steady`.
+    /// quorum since `steady`. `is_any_late` says whether any disconnected node has not returned in time.
     pub(crate) fn observe_arrivals(&self, since: Instant, steady: Instant, is_any_late: bool) {
         let view = self.replica().view();
         let replicas = cluster::replicas(&view).into_iter();
