@@ -3,6 +3,7 @@
 //! Each round starts a cluster and its fleet, and measures the idle replicas before the command. The two builds of a
 //! comparison take turns, and never run at the same time. The nodes run this build's agent code on both sides.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -69,8 +70,10 @@ struct Sample {
     total_cpu: f64,
     /// The p99 of an operator's single jobs during the command.
     operator_p99_ms: f64,
-    /// The sessions that began during the command, because a message was late.
+    /// The sessions that began during the command.
     attaches: u64,
+    /// How many sessions ended during the command, by the cause that their nodes gave.
+    session_ends: BTreeMap<String, u64>,
     offline: u32,
 }
 
@@ -101,6 +104,10 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
                 json!(sample.offline),
             ];
             report.row("rounds", &COLUMNS, row);
+            for (cause, count) in &sample.session_ends {
+                let row = vec![json!(name), json!(round), json!(cause), json!(count)];
+                report.row("session_ends", &["build", "round", "cause", "count"], row);
+            }
             samples.push(sample);
         }
     }
@@ -157,11 +164,14 @@ async fn measure(args: &Args, programs: Programs, dir: &Path, keep: Keep) -> Res
     let client = cluster.client()?;
     let before = cpu_seconds(&cluster)?;
     let attached = fleet.board().attaches();
+    // Only the command's session ends are reported.
+    fleet.board().take_troubles();
     let began = Instant::now();
     let command = async { (rollout(&client).await, began.elapsed()) };
     let ((finished, time), operator) = Probe::new(&cluster, Vec::new())?.during(&fleet, 0, command).await;
     let total_cpu = cpu_seconds(&cluster)? - before;
     let attaches = fleet.board().attaches() - attached;
+    let session_ends = fleet.board().take_troubles();
     let succeeded = finished?.info.targets.unwrap_or_default().succeeded;
     ensure!(
         succeeded == args.nodes,
@@ -172,7 +182,9 @@ async fn measure(args: &Args, programs: Programs, dir: &Path, keep: Keep) -> Res
         "an operator's jobs have failed: {:?}",
         operator.failures
     );
-    say(&format!("the last result came after {time:.1?}"));
+    say(&format!(
+        "the last result came after {time:.1?}; CPU time: {total_cpu:.1}s; new sessions: {attaches}"
+    ));
     sleep(Duration::from_secs(args.after)).await;
     let sample = Sample {
         idle_cores,
@@ -181,6 +193,7 @@ async fn measure(args: &Args, programs: Programs, dir: &Path, keep: Keep) -> Res
         operator_p99_ms: operator.job_p99_us() / 1e3,
         total_cpu,
         attaches,
+        session_ends,
         offline: marks.take()?,
     };
     drop(marks);
