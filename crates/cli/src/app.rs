@@ -116,6 +116,7 @@ async fn run(cli: Cli) -> Result {
         Command::Core(command) => Box::pin(nouns::run(&global, command)).await,
         Command::Extra(command) => extras::run(&global, command).await,
         Command::Config(verb) => settings::run(&global, verb),
+        Command::Commands => args::commands(&global),
         Command::Options => args::options(&global),
         Command::Context(verb) => context::run(&global, verb),
         Command::Login(options) => login::login(&global, options).await,

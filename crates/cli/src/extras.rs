@@ -17,6 +17,8 @@ crate::shared::registry::commands! {
         /// Manage schedules, which start jobs and runs at cron times or at fixed intervals
         #[command(subcommand, alias = "schedules")]
         Schedule(schedule::Verb) => schedule::run,
+    }
+    "Untrusted tools" {
         /// Open Chromium on a worker, for Playwright, Puppeteer and screenshots
         #[command(subcommand, alias = "browsers")]
         Browser(browser::Verb) => browser::run,

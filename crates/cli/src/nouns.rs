@@ -43,7 +43,7 @@ pub(crate) mod worker;
 
 crate::shared::registry::commands! {
     "Machines" {
-        /// List nodes and invoke their capabilities, or manage the agent on this machine
+        /// List machines, check their health, and run programs on them
         #[command(subcommand, alias = "nodes")]
         Node(node::Verb) => node::run,
         /// List, revoke and remove the identities of paired machines
@@ -76,53 +76,33 @@ crate::shared::registry::commands! {
         /// List, follow and cancel jobs (calls of a capability on a node)
         #[command(subcommand, alias = "jobs")]
         Job(job::Verb) => job::run,
-        /// Run a capability on many nodes, in waves and with a failure threshold
+        /// Run a program on many machines in waves, and stop if it fails
         #[command(subcommand, alias = "rollouts")]
         Rollout(rollout::Verb) => rollout::run,
         /// Pack and sign programs, and install them on nodes
         #[command(subcommand, alias = "bundles")]
         Bundle(bundle::Verb) => bundle::run,
-        /// Keep machines at one version of a bundle, with their settings and secrets
+        /// Keep machines at one version of a bundle, with their settings
         #[command(subcommand, aliases = ["deployments", "deploy"])]
         Deployment(deployment::Verb) => deployment::run,
         /// Save the data of deployed services, so that a replacement machine gets them
         #[command(subcommand)]
         Data(data::Verb) => data::run,
-        /// Run tools in a sandbox on workers, with input and output files
-        #[command(subcommand, alias = "runs")]
-        Run(run::Verb) => run::run,
         /// Upload, download, list and remove blobs (files that the cluster stores)
         #[command(subcommand, alias = "blobs")]
         Blob(blob::Verb) => blob::run,
-        /// Manage workers (nodes that run tools in a sandbox)
-        #[command(subcommand, alias = "workers")]
-        Worker(worker::Verb) => worker::run,
-        /// List the leases that assign runs to workers
-        #[command(subcommand, alias = "leases")]
-        Lease(lease::Verb) => lease::run,
-        /// Manage grants (permissions to run one tool once)
-        #[command(subcommand, alias = "grants")]
-        Grant(grant::Verb) => grant::run,
         /// List and decide the requests that need a person's approval
         #[command(subcommand, alias = "approvals")]
         Approval(approval::Verb) => approval::run,
-    }
-    "Egress and secrets" {
-        /// Control which hosts the tools on workers may connect to
-        #[command(subcommand)]
-        Egress(egress::Verb) => egress::run,
         /// Manage secrets (credentials for services, or for the HTTP requests of tools)
         #[command(subcommand, alias = "secrets")]
         Secret(secret::Verb) => secret::run,
-        /// Show and rotate the keys that encrypt secrets
-        #[command(subcommand)]
-        Vault(vault::Verb) => vault::run,
     }
     "Cluster" {
         /// Create a cluster, show its status and manage its replicas
         #[command(subcommand)]
         Cluster(cluster::Verb) => cluster::run,
-        /// Create, verify and restore encrypted backups of the cluster's state
+        /// Create, verify and restore encrypted backups of the cluster
         #[command(subcommand)]
         Backup(backup::Verb) => backup::run,
         /// Open the web console in a browser, signed in as you
@@ -131,6 +111,9 @@ crate::shared::registry::commands! {
         /// Show and rotate the cluster's root and intermediate CAs
         #[command(subcommand)]
         Ca(ca::Verb) => ca::run,
+        /// Show and rotate the keys that encrypt secrets
+        #[command(subcommand)]
+        Vault(vault::Verb) => vault::run,
         /// Manage operators (the people who may use the cluster)
         #[command(subcommand, alias = "operators")]
         Operator(operator::Verb) => operator::run,
@@ -168,5 +151,22 @@ crate::shared::registry::commands! {
         /// Change log levels, or collect a bundle for a bug report
         #[command(subcommand)]
         Debug(debug::Verb) => debug::run,
+    }
+    "Untrusted tools" {
+        /// Run tools in a sandbox on workers, with input and output files
+        #[command(subcommand, alias = "runs")]
+        Run(run::Verb) => run::run,
+        /// Manage workers (nodes that run tools in a sandbox)
+        #[command(subcommand, alias = "workers")]
+        Worker(worker::Verb) => worker::run,
+        /// List the leases that assign runs to workers
+        #[command(subcommand, alias = "leases")]
+        Lease(lease::Verb) => lease::run,
+        /// Manage grants (permissions to run one tool once)
+        #[command(subcommand, alias = "grants")]
+        Grant(grant::Verb) => grant::run,
+        /// Control which hosts the tools on workers may connect to
+        #[command(subcommand)]
+        Egress(egress::Verb) => egress::run,
     }
 }

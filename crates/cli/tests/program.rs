@@ -396,9 +396,30 @@ fn command_help_lists_its_own_options_but_not_the_global_ones() {
     for word in ["--request-id", "--context", "13 unknown", "config.toml"] {
         assert!(options.contains(word), "{word} is not in\n{options}");
     }
-    let all = home.palyra(&["--help"]).out;
-    for word in ["First steps", "Machines", "transfer", "config.toml"] {
-        assert_eq!(all.contains(word), word != "transfer", "{word}:\n{all}");
+}
+
+#[test]
+fn help_fits_one_screen_and_names_the_list_of_all_commands() {
+    let home = Home::new();
+    let help = home.palyra(&["--help"]).out;
+    assert!(help.lines().count() < 24, "{help}");
+    assert!(help.lines().all(|line| line.chars().count() <= 80), "{help}");
+    assert!(
+        help.contains("palyra commands") && !help.contains("worker"),
+        "{help}"
+    );
+
+    let all = home.palyra(&["commands"]).out;
+    let daily = Vec::from_iter(help.lines().filter(|line| line.starts_with("  ")));
+    assert!(daily.len() > 10, "{help}");
+    for line in daily {
+        assert!(
+            all.lines().any(|listed| listed == line),
+            "{line} is not in\n{all}"
+        );
+    }
+    for word in ["First steps", "Machines", "  worker ", "  budget ", "config.toml"] {
+        assert!(all.contains(word), "{word} is not in\n{all}");
     }
 }
 

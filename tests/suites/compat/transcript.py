@@ -128,12 +128,19 @@ def metrics(text: str) -> Transcript:
     return found
 
 
+def output(program: Path, words: list[str]) -> str:
+    return subprocess.run([program, *words], capture_output=True, text=True, check=False).stdout
+
+
 def help_page(programs: Path, command: str) -> Transcript:
     """Returns the subcommands, options and arguments of a command, with their aliases and possible values."""
     program, *words = command.split()
     # The output of `palyra options` is the help page of the global options.
     words += [] if command == "palyra options" else ["--help"]
-    text = subprocess.run([programs / program, *words], capture_output=True, text=True, check=False).stdout
+    text = output(programs / program, words)
+    # Since 0.5, the help has only the daily commands, and `palyra commands` has all.
+    if command == "palyra" and "palyra commands" in text:
+        text = output(programs / program, ["commands"])
     usage = re.search(r"Usage: (.*)", text)
     required = re.findall(r" (--[\w-]+)", usage[1]) if usage else []
     page: Transcript = {"commands": {}, "aliases": {}, "options": {}, "arguments": {}, "required": sorted(required)}

@@ -13,6 +13,30 @@ use crate::shared::failure::Result;
 use crate::shared::global::Global;
 use crate::{extras, nouns};
 
+/// The commands of `palyra --help`, which must fit a terminal of 80 columns and 24 lines.
+const DAILY_COMMANDS: [&str; 14] = [
+    "node",
+    "logs",
+    "ssh",
+    "pairing",
+    "device",
+    "bundle",
+    "deployment",
+    "rollout",
+    "apply",
+    "cluster",
+    "backup",
+    "operator",
+    "doctor",
+    "console",
+];
+
+/// The end of `palyra --help`.
+const FURTHER_HELP: &str = "\
+All commands:      palyra commands
+Global options:    palyra options
+Create a cluster:  palyra cluster init --help";
+
 const FIRST_STEPS: &str = "\
 First steps:
   palyra cluster init --data-dir r1      # for other machines: --listen-host IP
@@ -47,13 +71,14 @@ const GROUPS: &[(&str, &[&str])] = &[(
         "can-i",
         "version",
         "explain",
+        "commands",
         "options",
         "completion",
         "man",
     ],
 )];
 
-/// A replicated control plane for a fleet of machines: enrol them, monitor them and run work on them.
+/// Enrol a fleet of machines, monitor them, and run and deploy programs on them
 #[derive(Debug, Parser)]
 #[command(name = "palyra", version = palyra_version::FULL, about, after_help = overview())]
 #[command(mut_subcommands = uniform::apply)]
@@ -105,6 +130,9 @@ pub(crate) enum Command {
         /// The code from an error message or a warning, such as E0304
         code: String,
     },
+    /// List all commands
+    #[command(after_help = "Example:\n  palyra commands")]
+    Commands,
     /// Show the global options and the exit codes
     #[command(after_help = "Example:\n  palyra options")]
     Options,
@@ -144,12 +172,9 @@ pub(crate) fn tree() -> Tree {
     };
     let root = Cli::command().mut_args(hidden).mut_subcommands(with_footer);
     let root = root.mut_subcommand("node", with_node_groups);
-    let template = format!(
-        "{{before-help}}{{about}}\n\n{{usage-heading}} {{usage}}\n\n{FIRST_STEPS}\n\n{}{{after-help}}",
-        grouped(&root).trim_end()
-    );
+    let daily = section(&root, "Daily commands", &DAILY_COMMANDS);
+    let template = format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{daily}\n{FURTHER_HELP}");
     root.help_template(template)
-        .after_help(format!("{FOOTER}\n{DEFAULTS}"))
 }
 
 fn with_footer(command: Tree) -> Tree {
@@ -194,18 +219,29 @@ fn groups() -> Vec<(&'static str, Vec<String>)> {
     groups
 }
 
-fn grouped(root: &Tree) -> String {
+/// Formats a heading, and below it each of these top-level commands with its summary.
+fn section(root: &Tree, title: &str, names: &[impl AsRef<str>]) -> String {
     let head = root.get_styles().get_header();
-    let mut text = String::new();
-    for (title, names) in groups() {
-        text += &format!("{head}{title}:{head:#}\n");
-        for name in names {
-            let about = root.find_subcommand(&name).and_then(Tree::get_about);
-            text += &format!("  {name:<12}{}\n", about.cloned().unwrap_or_default());
-        }
-        text.push('\n');
+    let mut text = format!("{head}{title}:{head:#}\n");
+    for name in names {
+        let name = name.as_ref();
+        let summary = root.find_subcommand(name).and_then(Tree::get_about);
+        text += &format!("  {name:<12}{}\n", summary.cloned().unwrap_or_default());
     }
     text
+}
+
+/// Runs `palyra commands`.
+pub(crate) fn commands(global: &Global) -> Result {
+    let root = Cli::command();
+    let mut template = format!("{{usage-heading}} {{usage}}\n\n{FIRST_STEPS}\n\n");
+    for (title, names) in groups() {
+        template += &section(&root, title, &names);
+        template.push('\n');
+    }
+    template += &format!("{FOOTER}\n{DEFAULTS}");
+    let list = root.help_template(template).render_help();
+    global.out().write(&list.to_string())
 }
 
 /// Runs `palyra options`.

@@ -3,7 +3,7 @@
 /// Turns groups of `Variant(Arguments) => handler` rows into three items:
 ///
 /// - `Command`: the clap enum. A row's attributes and doc comment go to its variant.
-/// - `GROUPS`: the headings of `palyra --help`, each with its variants.
+/// - `GROUPS`: the headings of `palyra commands`, each with its variants.
 /// - `run`: calls the handler, an `async fn(&Global, Arguments) -> Result`.
 macro_rules! commands {
     ($($group:literal { $($(#[$meta:meta])* $variant:ident($arguments:ty) => $handler:path,)* })*) => {
