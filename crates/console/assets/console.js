@@ -201,7 +201,7 @@ function enterNavigation() {
 }
 
 function moveInNavigation(event) {
-  const links = all("#areas a");
+  const links = all("#areas ul:not([hidden]) a");
   const at = links.indexOf(event.target);
   const steps = { ArrowUp: at - 1, ArrowDown: (at + 1) % links.length, Home: 0, End: -1 };
   if (!(event.key in steps) || event.altKey) return;

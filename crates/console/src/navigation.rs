@@ -1,4 +1,4 @@
-//! The navigation: every page of the console, in the groups of `palyra --help`.
+//! The navigation: every page of the console, in the groups of `palyra commands`.
 //!
 //! To add a page, add its row to [`GROUPS`] and its route to `pages.rs`. It is hidden from teams until it is in
 //! [`FOR_TEAMS`].
@@ -7,6 +7,10 @@ use crate::visit::Visit;
 
 /// A navigation entry, as (path, label, shortcut key pressed after `g`). Paths and keys are unique.
 pub(crate) type Area = (&'static str, &'static str, char);
+
+/// The headings of the groups that are hidden until the cluster uses them.
+const UNTRUSTED_TOOLS: &str = "Untrusted tools";
+const MODELS: &str = "Models";
 
 /// The navigation entries under their headings. The first group has no heading.
 #[rustfmt::skip]
@@ -31,14 +35,6 @@ pub(crate) const GROUPS: &[(&str, &[Area])] = &[
         ("schedules", "Schedules", 'y'),
         ("bundles", "Bundles", 'v'),
         ("blobs", "Blobs", '1'),
-        ("runs", "Runs", 'r'),
-        ("workers", "Workers", 'w'),
-        ("leases", "Leases", 'l'),
-        ("grants", "Grants", '2'),
-        ("browsers", "Browsers", 'e'),
-    ]),
-    ("Egress and secrets", &[
-        ("egress", "Egress", 'x'),
         ("secrets", "Secrets", '3'),
     ]),
     ("Cluster", &[
@@ -52,7 +48,15 @@ pub(crate) const GROUPS: &[(&str, &[Area])] = &[
         ("journal", "Journal", 'h'),
         ("diagnosis", "Diagnosis", '6'),
     ]),
-    ("Models", &[
+    (UNTRUSTED_TOOLS, &[
+        ("runs", "Runs", 'r'),
+        ("workers", "Workers", 'w'),
+        ("leases", "Leases", 'l'),
+        ("grants", "Grants", '2'),
+        ("browsers", "Browsers", 'e'),
+        ("egress", "Egress", 'x'),
+    ]),
+    (MODELS, &[
         ("tasks", "Tasks", 't'),
         ("memory", "Memory", 'm'),
         ("providers", "Providers", 'p'),
@@ -67,6 +71,22 @@ const FOR_TEAMS: &[&str] = &[
     "schedules", "bundles", "security", "journal", "settings", "do",
 ];
 
+/// One heading of the navigation, with the entries that exist for the visitor.
+pub(crate) struct Group {
+    pub(crate) heading: &'static str,
+    pub(crate) areas: Vec<Area>,
+    /// Whether nothing in this group is set up. Its pages and their shortcuts still work, and the settings page links
+    /// to them.
+    pub(crate) is_unused: bool,
+}
+
+impl Group {
+    /// Whether the navigation hides this group while the page of the `current` area is open.
+    pub(crate) fn is_hidden(&self, current: &str) -> bool {
+        self.is_unused && self.areas.iter().all(|(path, _, _)| *path != current)
+    }
+}
+
 impl Visit<'_> {
     /// Whether the page at this URL, which is relative to the root, exists for the visitor.
     pub(crate) fn has_page(&self, url: &str) -> bool {
@@ -74,12 +94,25 @@ impl Visit<'_> {
         self.is_unlimited() || (FOR_TEAMS.contains(&first) && url != "journal/verify")
     }
 
-    /// The visitor's navigation entries under their headings.
-    pub(crate) fn groups(&self) -> Vec<(&'static str, Vec<Area>)> {
-        let shown = |areas: &[Area]| areas.iter().copied().filter(|it| self.has_page(it.0)).collect();
-        GROUPS
-            .iter()
-            .map(|(heading, areas)| (*heading, shown(areas)))
-            .collect()
+    /// The groups of the navigation that have entries for the visitor.
+    pub(crate) fn groups(&self) -> Vec<Group> {
+        let mut groups = Vec::new();
+        for &(heading, areas) in GROUPS {
+            let mut areas = areas.to_vec();
+            areas.retain(|(path, _, _)| self.has_page(path));
+            let is_unused = match heading {
+                UNTRUSTED_TOOLS => !self.uses_workers,
+                MODELS => !self.uses_models,
+                _ => false,
+            };
+            if !areas.is_empty() {
+                groups.push(Group {
+                    heading,
+                    areas,
+                    is_unused,
+                });
+            }
+        }
+        groups
     }
 }

@@ -68,6 +68,10 @@ pub struct Visit<'a> {
     pub has_quorum: bool,
     /// The counts shown in the navigation.
     pub fleet: FleetCounts,
+    /// Whether anything is set up for untrusted tools. Until then, the navigation hides their pages.
+    pub uses_workers: bool,
+    /// Whether anything is set up for language models. Until then, the navigation hides their pages.
+    pub uses_models: bool,
     /// The current time in milliseconds since the Unix epoch.
     pub now_ms: u64,
     /// A new request id, so that a form that is submitted twice takes effect once.

@@ -55,6 +55,8 @@ impl Api {
             enrol_addr: String::new(),
             has_quorum: true,
             fleet: Default::default(),
+            uses_workers: true,
+            uses_models: true,
             now_ms: NOW_MS,
             request_id: String::new(),
             overrides_owners: true,

@@ -253,7 +253,10 @@ fn edit_provider(desk: &Console) {
 #[ignore = "needs a browser and other tools: ./tests/run console"]
 fn providers_budgets_and_projects_are_managed() {
     let Some(mut desk) = console(false) else { return };
-    desk.go("providers", "Providers");
+    desk.open(1, "settings");
+    desk.browser
+        .click("#s-not-set-up-yet [href='/console/providers']");
+    desk.browser.sees("h1", "Providers");
     let trial = [("name", "trial"), ("url", "test"), ("models", "echo, other\n")];
     desk.act("add-provider", &trial);
     desk.browser.sees("#s-models", "other");

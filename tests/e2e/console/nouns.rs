@@ -31,7 +31,7 @@ const REASONS: &[(&[&str], &str)] = &[
     (&["console", "login", "logout", "whoami"], "they sign in; every page shows the operator and the role"),
     (&["can-i"], "the console shows its decisions as buttons that are enabled, disabled or left out"),
     (&["explain"], "it prints the manual's page of an error code"),
-    (&["context", "config", "version", "options", "completion", "man"], "they are about the program itself"),
+    (&["context", "config", "version", "commands", "options", "completion", "man"], "they are about the program"),
 ];
 
 /// A signed-in browser without JavaScript.
@@ -76,11 +76,38 @@ impl<'a> Session<'a> {
     }
 }
 
+/// Returns the headings that the navigation of a page hides.
+fn hidden_groups(html: &str) -> Vec<&str> {
+    let headings = html.split("<small id=\"group-").skip(1);
+    headings
+        .filter_map(|rest| rest.split_once("</small>")?.0.split_once(" hidden>"))
+        .map(|(_, heading)| heading)
+        .collect()
+}
+
+#[test]
+fn navigation_hides_workers_and_models_until_they_are_set_up() {
+    let lab = Lab::new(1);
+    lab.until("cluster status", |now| now["feature_level"].as_u64() >= Some(5));
+    let viewer = Session::new(&lab, "viewer", "");
+    let overview = viewer.send("", &[]);
+    assert_eq!(hidden_groups(&overview), ["Untrusted tools", "Models"]);
+    assert!(!overview.contains("Worker slots"));
+    viewer.sees("settings", &[], "href=\"/console/workers\"");
+    assert_eq!(hidden_groups(&viewer.send("workers", &[])), ["Models"]);
+
+    lab.ok("provider add trial --url test --model echo");
+    assert_eq!(hidden_groups(&viewer.send("", &[])), ["Untrusted tools"]);
+    lab.ok("egress allow https://example.com --yes");
+    let overview = viewer.sees("", &[], "Worker slots");
+    assert!(hidden_groups(&overview).is_empty());
+}
+
 #[test]
 fn every_noun_has_a_page_or_a_reason() {
     let lab = Lab::new(1);
     lab.until("cluster status", |now| now["feature_level"].as_u64() >= Some(5));
-    let help = lab.ok("--help");
+    let help = lab.ok("commands");
     let listed = help
         .lines()
         .filter_map(|line| line.strip_prefix("  ")?.split(' ').next());

@@ -186,6 +186,9 @@ fn figures(
             replicas,
         ),
     ];
-    figures.retain(|it| visit.has_page(it.to));
+    figures.retain(|figure| visit.has_page(figure.to));
+    if !visit.uses_workers {
+        figures.retain(|figure| figure.to != "workers");
+    }
     Section::new("Figures", Body::Figures(figures))
 }

@@ -1,10 +1,10 @@
-//! The settings page: this browser's preferences and the keyboard shortcuts.
+//! The settings page: this browser's preferences, the keyboard shortcuts, and the pages that the navigation hides.
 
 use std::collections::BTreeSet;
 
 use crate::params::Params;
 use crate::settings::{DENSITIES, THEMES};
-use crate::view::{Body, Button, Field, Form, Page, Section, text};
+use crate::view::{Body, Button, Field, Form, Page, Section, link, text};
 use crate::visit::Visit;
 
 pub(super) fn page(visit: &Visit<'_>) -> Page {
@@ -44,7 +44,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         pattern: String::new(),
         edits: false,
     };
-    let areas = visit.groups().into_iter().flat_map(|(_, areas)| areas);
+    let areas = visit.groups().into_iter().flat_map(|group| group.areas);
     let letters = Vec::from_iter(areas.map(|(_, name, key)| format!("{key}\u{a0}{name}")));
     let keys = [
         ("/", "search"),
@@ -57,11 +57,18 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         ("?", "this page"),
     ];
     let keys = Section::facts("Keyboard", keys.map(|(key, does)| (key, vec![text(does)])).into());
-    Page::new(
-        "settings",
-        "Settings",
-        Vec::new(),
-        vec![Section::new("Appearance", Body::Form(form)), keys],
-    )
-    .still()
+    let mut sections = vec![Section::new("Appearance", Body::Form(form))];
+    sections.extend(unused_pages(visit));
+    sections.push(keys);
+    Page::new("settings", "Settings", Vec::new(), sections).still()
+}
+
+/// Links to the pages that the navigation hides until the cluster uses them.
+fn unused_pages(visit: &Visit<'_>) -> Option<Section> {
+    let mut rows = Vec::new();
+    for group in visit.groups().into_iter().filter(|group| group.is_unused) {
+        let links = group.areas.iter().map(|(path, name, _)| link(*path, name));
+        rows.push((group.heading, links.collect()));
+    }
+    (!rows.is_empty()).then(|| Section::facts("Not set up yet", rows))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use palyra_pki::seal::Purpose;
 use palyra_platform as platform;
 use palyra_proto::cluster::v1::FleetCounts;
-use palyra_state::cluster;
+use palyra_state::{Read, cluster, tables};
 
 use crate::base::convert::millis;
 use crate::control::Control;
@@ -34,6 +34,10 @@ pub struct Standing {
     pub names: Vec<(u64, String)>,
     /// Fleet-wide counts. The approval count includes every kind of approval.
     pub fleet: FleetCounts,
+    /// Whether the cluster has workers, or anything else for untrusted tools.
+    pub uses_workers: bool,
+    /// Whether the cluster has providers, or anything else for language models.
+    pub uses_models: bool,
     /// The current log time, which timestamps and deadlines in records use.
     pub now_ms: u64,
 }
@@ -50,7 +54,10 @@ impl Control {
     pub fn standing(&self) -> Standing {
         let view = self.replica().view();
         let replicas = cluster::replicas(&view);
-        let names = replicas.iter().map(|it| (it.id, it.name.clone())).collect();
+        let names = replicas
+            .iter()
+            .map(|replica| (replica.id, replica.name.clone()))
+            .collect();
         let members = replicas.into_iter().filter(cluster::Replica::serves_clients);
         let others =
             members.filter(|other| other.id != self.replica_id() && !other.addresses.http.is_empty());
@@ -65,6 +72,8 @@ impl Control {
             others: others.map(|other| (other.id, other.addresses.http)).collect(),
             names,
             fleet: crate::domains::cluster::status::fleet(&view),
+            uses_workers: uses_workers(&view),
+            uses_models: uses_models(&view),
             now_ms: self.now_ms(&view),
         }
     }
@@ -98,6 +107,23 @@ impl Control {
             .ok()?;
         secret_of(&plain, self.ticket_time())
     }
+}
+
+fn uses_workers(view: &dyn Read) -> bool {
+    !tables::WORKERS.is_empty(view)
+        || !tables::FLEET_POLICY.is_empty(view)
+        || !tables::RUNS.is_empty(view)
+        || !tables::GRANTS.is_empty(view)
+        || !tables::EGRESS_POLICY.is_empty(view)
+        || !tables::EGRESS_PROXIES.is_empty(view)
+}
+
+fn uses_models(view: &dyn Read) -> bool {
+    !tables::PROVIDERS.is_empty(view)
+        || !tables::PROJECTS.is_empty(view)
+        || !tables::BUDGETS.is_empty(view)
+        || !tables::TASKS.is_empty(view)
+        || !tables::MEMORY_SCOPES.is_empty(view)
 }
 
 pub(crate) fn ticket(ends: u64, secret: &str) -> Vec<u8> {

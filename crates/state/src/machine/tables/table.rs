@@ -85,6 +85,11 @@ impl<V: prost::Message + Default> Table<V> {
         r.get(&self.key(key)).is_some()
     }
 
+    /// Whether the table has no rows.
+    pub fn is_empty(&self, r: &dyn Read) -> bool {
+        self.suffixes(r, (), 1).is_empty()
+    }
+
     /// Visits the rows whose key starts with `prefix`, resuming after `after`. The callback gets the key without the
     /// prefix.
     pub fn visit(&self, r: &dyn Read, prefix: impl Key, after: Option<&[u8]>, visit: &mut Visit<'_>) {

@@ -79,6 +79,8 @@ impl Visitor {
             enrol_addr: standing.enrol_addr,
             has_quorum: standing.has_quorum,
             fleet: standing.fleet,
+            uses_workers: standing.uses_workers,
+            uses_models: standing.uses_models,
             now_ms: standing.now_ms,
             request_id: Id::from_bytes(palyra_platform::ulid_bytes_at(standing.now_ms)).to_string(),
         }
