@@ -17,6 +17,7 @@ use crate::hands::propose;
 use crate::levels::upgrade;
 use crate::operators::add;
 use crate::requests::origin;
+use crate::rollouts_support;
 use crate::support::{Cluster, soon, until};
 
 /// Reads the journal to its current end, and returns the reported gaps and the rows.
@@ -137,6 +138,53 @@ async fn notable_rows_leave_out_routine_ones_and_include_new_changes() {
     }
     let jobs = newest(&["dispatch.submitted"]).await;
     assert_eq!(jobs.titles[&jobs.rows[0].subject], "echo");
+}
+
+#[tokio::test]
+async fn query_on_many_nodes_is_in_the_journal_but_is_not_notable() {
+    let (cluster, agents) = rollouts_support::fleet(&["brno"]).await;
+    let mut ids = Vec::new();
+    for capability in ["echo", "pay"] {
+        let mut spec = rollouts_support::all();
+        spec.capability = capability.to_owned();
+        ids.push(
+            rollouts_support::start(&cluster, capability, spec)
+                .await
+                .unwrap()
+                .id,
+        );
+        agents[0].run("succeeded").await;
+        rollouts_support::wait_state(&cluster, capability, "succeeded").await;
+    }
+    let actions = async |state: &str, id: &str| {
+        let query = palyra_proto::common::v1::Query {
+            states: vec![state.to_owned()],
+            descending: true,
+            ..Default::default()
+        };
+        let request = wire::ListRowsRequest {
+            query: Some(query),
+            ..Default::default()
+        };
+        let found = cluster
+            .control
+            .list_rows(&cluster.operator(), request)
+            .await
+            .unwrap();
+        let rows = found.rows.into_iter().filter(|row| row.subject == id);
+        Vec::from_iter(rows.map(|row| row.action))
+    };
+    let (query, change) = (&ids[0], &ids[1]);
+    assert!(
+        actions("all", query)
+            .await
+            .contains(&"rollout.started".to_owned())
+    );
+    assert!(actions("notable", query).await.is_empty());
+    assert_eq!(
+        actions("notable", change).await,
+        ["rollout.finished", "rollout.started"]
+    );
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use palyra_state::teams::{self, Teams};
 use palyra_state::{Cursor, Id, Read, Row, identity, limits, tables};
 
 use super::directory::go_on;
-use super::notable::{Newest, is_notable};
+use super::notable::{Newest, is_about_query, is_notable};
 use super::order::{Field, Order};
 use super::query::{Words, at_most, created, no_labels, quoted, team, values};
 use crate::base::error::Error;
@@ -76,7 +76,7 @@ pub(crate) fn search(
             && is_about(&row, &subjects, request.exact_subject)
             && (actors.is_empty() || [&row.actor, kind, name].iter().any(|one| actors.contains(*one)))
             && words.occur(None, texts(&row), &mut buffer);
-        let wanted = matches && actions.wants(&row.action);
+        let wanted = matches && actions.wants(view, &row);
         if matches && query.counts {
             page.total += u64::from(wanted);
             *page.counts.entry(row.action.clone()).or_default() += 1;
@@ -179,9 +179,13 @@ impl Actions<'_> {
         })
     }
 
-    fn wants(&self, action: &str) -> bool {
+    fn wants(&self, view: &dyn Read, row: &Row) -> bool {
+        let action = row.action.as_str();
         let named = self.wanted.is_empty() || self.wanted.contains(&"all") || self.wanted.contains(&action);
-        named && !self.excluded.contains(&action) && (!self.only_notable || is_notable(action))
+        if !named || self.excluded.contains(&action) {
+            return false;
+        }
+        !self.only_notable || (is_notable(action) && !is_about_query(view, row))
     }
 }
 

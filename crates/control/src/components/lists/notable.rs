@@ -6,7 +6,8 @@
 use std::collections::VecDeque;
 
 use palyra_state::journal::Class;
-use palyra_state::{Cursor, Read, meta, tables};
+use palyra_state::names::QUERIES;
+use palyra_state::{Cursor, Id, Read, Row, meta, rollouts, tables};
 
 use super::directory::go_on;
 
@@ -27,7 +28,20 @@ pub(super) fn is_notable(action: &str) -> bool {
     }
 }
 
-/// The fields of a row that decide whether it is notable. Decoding only these skips its details.
+/// Whether the row is about a rollout that only reads, such as `service.status` on all machines. It has the actions of
+/// any rollout, but is no change.
+pub(super) fn is_about_query(view: &dyn Read, row: &Row) -> bool {
+    if !row.action.starts_with("rollout.") {
+        return false;
+    }
+    let Some(rollout) = Id::parse(&row.subject).and_then(|id| rollouts::rollout(view, id)) else {
+        return false;
+    };
+    let check = rollout.pace.check.as_str();
+    QUERIES.contains(&rollout.capability.as_str()) && (check.is_empty() || QUERIES.contains(&check))
+}
+
+/// The fields of a row that decide whether it can be notable. Decoding only these skips its details.
 #[derive(prost::Message)]
 struct Head {
     #[prost(uint64, tag = "1")]
