@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use clap::Args;
 use palyra_client::Class;
+use palyra_node::SavedRole;
+use palyra_node::egress::ProxyConfig;
 use palyra_node::run::WorkerConfig;
 use palyra_node::service::{self, AgentStatus, STOP_WAIT, StartConfig};
 use palyra_node::{Options, PairConfig, Paired, RunConfig};
@@ -295,15 +297,38 @@ pub async fn pair(global: &Global, pair: Pair) -> Result {
     print_paired(global.out(), paired, &next)
 }
 
-/// Runs the agent until it is stopped. Pairs first if a secret is given and the node is not paired yet.
+/// Runs the agent until it is stopped. Pairs first if a secret is given and the node is not paired yet. Without
+/// `worker` and `proxy`, the agent takes the role that `join --service` has saved.
 pub async fn run(
     global: &Global,
     run: Run,
-    worker: Option<WorkerConfig>,
-    proxy: Option<palyra_node::egress::ProxyConfig>,
+    mut worker: Option<WorkerConfig>,
+    mut proxy: Option<ProxyConfig>,
 ) -> Result {
     log_to_stderr();
     let data_dir = run.folder.dir();
+    if worker.is_none() && proxy.is_none() {
+        match SavedRole::load(&data_dir)? {
+            Some(SavedRole::Worker { config }) => {
+                worker = Some(WorkerConfig {
+                    file: config,
+                    warden: None,
+                })
+            }
+            Some(SavedRole::Egress {
+                listen,
+                advertise,
+                roots,
+            }) => {
+                proxy = Some(ProxyConfig {
+                    listen,
+                    advertise,
+                    roots,
+                })
+            }
+            None => {}
+        }
+    }
     let options = Options {
         worker: worker.as_ref().and_then(|worker| worker.file.clone()),
         ..run.offer.options()

@@ -37,6 +37,7 @@ pub use base::status::LinkStatus;
 pub use base::sys::reaper;
 pub use config::lost_after::parse_lost_after;
 pub use config::options::{Options, remember_too, remembered};
+pub use config::role::SavedRole;
 pub use config::transport::Choice;
 pub use data_dir::DataDir;
 pub use facts::name::{check_name_template, fill_name};

@@ -101,7 +101,7 @@ first_secret() {
         'only through proxy-1' "+ builds: $own" 'web-1 is available'
     [ -n "$(digits admin)" ]
     [ "$(digits admin)" = "$(digits web-1)" ]
-    shows web-1 'palyra node install'
+    shows web-1 'with --service'
 
     palyra egress allow https://api.test --private=$server/32 --yes >/dev/null
     echo my-token >token
@@ -239,7 +239,7 @@ trial_cluster() {
     [ "$(alive worker)" = "$first" ]
     cd "$run"
     eval "$(guide egress 'palyra egress allow')" >/dev/null
-    approved "$(guide egress 'palyra run start')"
+    approved "$(guide egress 'palyra run start --tool api-call')"
     shows run '"status": *200'
 
     echo '# changed' >>checkout/cluster/example/csv-sum

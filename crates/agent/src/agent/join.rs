@@ -2,12 +2,13 @@
 //!
 //! Invariant: before the owner's answer, no secret is spent, no cluster is contacted and no agent is stopped.
 
+use clap::Args;
 use palyra_client::Class;
 use palyra_node::egress::ProxyConfig;
 use palyra_node::pair::{PairMethod, unfinished};
 use palyra_node::run::WorkerConfig;
 use palyra_node::service::{self, STOP_WAIT};
-use palyra_node::{DataDir, Options, PairConfig, PairEvent, PairUi, RunConfig};
+use palyra_node::{DataDir, Options, PairConfig, PairEvent, PairUi, RunConfig, SavedRole};
 use palyra_output::failure::{Failure, Result};
 use palyra_output::{agreed, interactive, note, table};
 use palyra_pki::Ticket;
@@ -18,6 +19,29 @@ use crate::Global;
 use crate::grouped;
 use crate::proof::PairingProgress;
 
+/// The options that say how to join.
+#[derive(Debug, Args)]
+pub struct Mode {
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Save this role for the agent's service and exit, instead of running in the foreground
+    #[arg(long)]
+    service: bool,
+}
+
+impl Mode {
+    /// Fails if the owner can neither be asked nor passed `--yes`.
+    pub fn require_answer(&self) -> Result {
+        if self.yes || interactive() {
+            return Ok(());
+        }
+        let message =
+            "this command asks before it trusts a cluster, and there is no terminal; nothing was done";
+        Err(Failure::usage(message, "to join without a question, add --yes"))
+    }
+}
+
 /// The role in which the machine joins.
 pub struct Role {
     /// `worker` or `egress`.
@@ -26,12 +50,29 @@ pub struct Role {
     pub description: Vec<u8>,
     /// The lines that show the owner what the machine will offer.
     pub facts: Vec<(&'static str, String)>,
-    /// How to run the role as a service.
-    pub service: &'static str,
     /// The worker's settings, if the role is a worker.
     pub worker: Option<WorkerConfig>,
     /// The proxy's settings, if the role is an egress proxy.
     pub proxy: Option<ProxyConfig>,
+}
+
+impl Role {
+    fn to_saved(&self) -> SavedRole {
+        match self.proxy.clone() {
+            Some(ProxyConfig {
+                listen,
+                advertise,
+                roots,
+            }) => SavedRole::Egress {
+                listen,
+                advertise,
+                roots,
+            },
+            None => SavedRole::Worker {
+                config: self.worker.as_ref().and_then(|worker| worker.file.clone()),
+            },
+        }
+    }
 }
 
 impl PairUi for Role {
@@ -50,24 +91,24 @@ impl PairUi for Role {
     }
 }
 
-/// Fails if the owner can neither be asked nor passed `--yes`.
-pub fn require_answer(yes: bool) -> Result {
-    if yes || interactive() {
-        return Ok(());
-    }
-    let message = "this command asks before it trusts a cluster, and there is no terminal; nothing was done";
-    Err(Failure::usage(message, "to join without a question, add --yes"))
-}
-
-/// Shows the cluster and the role, asks, pairs if necessary, and runs the agent until it is stopped.
-pub async fn run(global: &Global, run: Run, role: Role, yes: bool) -> Result {
+/// Shows the cluster and the role, asks, and pairs if necessary. Then saves the role for the agent's service, or runs
+/// the agent until it is stopped.
+pub async fn run(global: &Global, run: Run, role: Role, mode: Mode) -> Result {
     let data_dir = run.folder.dir();
     let data = DataDir::create(&data_dir)?;
     let (method, file) = run.proof.method_for_start(&data_dir)?;
     // A paired node keeps the capabilities and labels of its last start.
+    let remembered = palyra_node::remembered(&data_dir)?;
+    if mode.service && role.proxy.is_some() && remembered.worker.is_some() {
+        // The service may have the worker's options, which would override the saved role.
+        return Err(Failure::usage(
+            "this directory belongs to a worker, so its service cannot run a proxy",
+            "choose another directory: --data-dir DIR",
+        ));
+    }
     let options = Options {
         worker: role.worker.as_ref().and_then(|worker| worker.file.clone()),
-        ..run.offer.options().over(palyra_node::remembered(&data_dir)?)
+        ..run.offer.options().over(remembered)
     };
     palyra_node::check(&data_dir, &options)?;
     let is_paired = data.record()?.is_some();
@@ -75,7 +116,8 @@ pub async fn run(global: &Global, run: Run, role: Role, yes: bool) -> Result {
     facts.extend(role.facts.clone());
     facts.push(("directory", data_dir.display().to_string()));
     let agent = service::status(&data_dir).await?.agent;
-    if let Some(agent) = &agent {
+    let replaced = agent.as_ref().filter(|_| !mode.service);
+    if let Some(agent) = replaced {
         service::check_outside_job(&data_dir)?;
         facts.push((
             "agent",
@@ -83,13 +125,13 @@ pub async fn run(global: &Global, run: Run, role: Role, yes: bool) -> Result {
         ));
     }
     note(&table::facts(&facts));
-    if !yes && !agreed("Do you trust this cluster, and offer it all this?")? {
+    if !mode.yes && !agreed("Do you trust this cluster, and offer it all this?")? {
         return Err(Failure::usage(
             "not confirmed; this machine did not join",
             "run the same command again",
         ));
     }
-    if agent.is_some() {
+    if replaced.is_some() {
         patiently(service::stop(&data_dir, STOP_WAIT)).await?;
     }
     let mut replicas = palyra_node::replicas_at(&method.endpoints(), &endpoints(global))?;
@@ -107,7 +149,22 @@ pub async fn run(global: &Global, run: Run, role: Role, yes: bool) -> Result {
         // The pairing has just stored the current replica addresses.
         replicas.clear();
     }
-    note(&run.folder.hint(role.service));
+    if mode.service {
+        role.to_saved().save(&data)?;
+        palyra_node::remember_too(&data_dir, options)?;
+        let next = match (service::unit_for(&data_dir), agent.is_some()) {
+            (Some(unit), true) => format!("sudo systemctl restart {unit}"),
+            (Some(unit), false) => format!("sudo systemctl enable --now {unit}"),
+            (None, true) => run.folder.hint("palyra node restart"),
+            (None, false) => run.folder.hint("palyra node install"),
+        };
+        note(&format!("The agent takes this role at its next start: {next}"));
+        return Ok(());
+    }
+    let noun = role.noun;
+    note(&format!(
+        "This runs until you press Ctrl-C. For a service, then repeat `palyra {noun} join` with --service."
+    ));
     log_to_stderr();
     let config = RunConfig {
         data_dir,

@@ -31,9 +31,8 @@ pub(crate) struct Add {
 /// The options of `palyra egress join`.
 #[derive(Debug, Args)]
 pub(crate) struct Join {
-    /// Do not ask for confirmation
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    mode: join::Mode,
     #[command(flatten)]
     proxy: proxies::Run,
 }
@@ -52,7 +51,7 @@ pub(super) fn measure(global: &Global) -> Result {
 
 /// Joins the cluster as a proxy, and runs.
 pub(super) async fn join(global: &Global, ask: Join) -> Result {
-    join::require_answer(ask.yes)?;
+    ask.mode.require_answer()?;
     let (node, config) = proxies::configure(ask.proxy)?;
     let role = Role {
         noun: "egress",
@@ -67,11 +66,10 @@ pub(super) async fn join(global: &Global, ask: Join) -> Result {
                 format!("on {}; workers connect to {}", config.listen, config.advertise),
             ),
         ],
-        service: "The proxy runs until you press Ctrl-C. To run it as a service, see docs/guides/egress.md.",
         worker: None,
         proxy: Some(config),
     };
-    join::run(&global.agent(), node, role, ask.yes).await
+    join::run(&global.agent(), node, role, ask.mode).await
 }
 
 /// Invites a machine, and trusts it as a proxy.

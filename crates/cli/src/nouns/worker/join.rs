@@ -30,9 +30,8 @@ pub(crate) struct Join {
     /// The cluster has an egress proxy: the starter uses it, and offers http.fetch and, with Chromium, the browser
     #[arg(long)]
     egress: bool,
-    /// Do not ask for confirmation
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    mode: join::Mode,
     #[command(flatten)]
     node: agent::Run,
 }
@@ -49,7 +48,7 @@ pub(crate) struct Measure {
 
 /// Prepares and tests the worker, then joins the cluster and runs.
 pub(super) async fn join(global: &Global, ask: Join) -> Result {
-    join::require_answer(ask.yes)?;
+    ask.mode.require_answer()?;
     let data = DataDir::create(&ask.node.dir())?;
     let file = locate(&data, ask.config)?;
     if let Some(file) = file.as_deref().filter(|file| !file.exists()) {
@@ -74,11 +73,10 @@ pub(super) async fn join(global: &Global, ask: Join) -> Result {
             ("configuration", path.display().to_string()),
         ],
         description: for_pairing(description),
-        service: "The worker runs until you press Ctrl-C. To run it as a service after that: palyra node install",
         worker: Some(WorkerConfig { file, warden: None }),
         proxy: None,
     };
-    join::run(&global.agent(), ask.node, role, ask.yes).await
+    join::run(&global.agent(), ask.node, role, ask.mode).await
 }
 
 /// Encodes a description for the pairing request. If the input schemas do not fit, `worker add` asks for them later.
