@@ -55,6 +55,8 @@ play() { # play BEFORE AFTER: what a terminal sends around a pasted block
     echo exit >&3
     exec 3>&-
     wait $!
+    ! grep -a '^warning' "$work/screen" >&2 || { echo "a command of the tour caused a warning" >&2; exit 1; }
+    grep -aq 'lost writes  *0 of' "$work/screen" || { echo "the tour's drill has no good result" >&2; exit 1; }
     grep -aq '"free_gb"' "$work/screen" || { echo "the program of the tour never answered" >&2; exit 1; }
 }
 

@@ -21,4 +21,5 @@ timeout 900 bash -e tour >screen 2>&1 </dev/null || {
 for shown in '2 of 2 succeeded' '^active' 'version 1.0 runs again' '^shop 1.0' 'till-1  *disk  *critical  */srv'; do
     says "$shown" cat screen
 done
+lacks '^warning' cat screen
 echo "a service was restarted, a shell opened, a bad release undid itself, and a full disk was reported"
