@@ -19,7 +19,7 @@ on() { lab shell "$1" bash -euc "$2"; } # on MACHINE SCRIPT
 stop_all() { stop load; [ $EUID != 0 ] || lab down; }
 replace() { cp "$new/$1" "bin/$1.new" && mv -f "bin/$1.new" "bin/$1"; }
 await_job() { await 120 "a job on $1" palyra node invoke "$1" echo --timeout 5s; }
-written() { grep -om 1 "$1[^\`]*" "$source/docs/guides/upgrade.md"; } # written START: a command of the guide
+written() { grep -om 1 "$1[^\`]*" "$source/docs/reference/older-releases.md"; } # written START: a command there
 
 package() { # package CHECKOUT PROGRAM DIRECTORY
     mkdir -p "agents-$3"
