@@ -78,10 +78,10 @@ pub fn corrections(r: &dyn Read) -> Corrections {
 
 /// Like [`corrections`], for apply. A restore stores a correction at any level, but older replicas would not read it.
 pub(crate) fn shared_corrections(r: &dyn Read) -> Corrections {
-    let found = tables::TIME_CORRECTIONS.get(r, ());
-    found
-        .filter(|_| cluster::has(r, Feature::TimeJumps))
-        .unwrap_or_default()
+    if !cluster::has(r, Feature::TimeJumps) {
+        return Corrections::default();
+    }
+    tables::TIME_CORRECTIONS.get(r, ()).unwrap_or_default()
 }
 
 /// The timestamp that an entry needs in order to be applied at the log time `now`.

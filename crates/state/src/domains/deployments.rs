@@ -204,13 +204,15 @@ impl Deployment {
         let earlier = self.completed_rollout.filter(|id| *id != self.latest_rollout);
         let ids = [self.latest_rollout].into_iter().chain(earlier);
         let all = ids.filter_map(|id| rollouts::rollout(r, id));
-        all.filter(|it| it.state() < rollouts::State::Stopping).collect()
+        all.filter(|rollout| rollout.state() < rollouts::State::Stopping)
+            .collect()
     }
 
     /// The latest revision's rollout, unless it has been stopped.
     #[must_use]
     pub fn active(&self, r: &dyn Read) -> Option<Rollout> {
-        rollouts::rollout(r, self.latest_rollout).filter(|it| it.state() < rollouts::State::Stopping)
+        rollouts::rollout(r, self.latest_rollout)
+            .filter(|rollout| rollout.state() < rollouts::State::Stopping)
     }
 }
 
@@ -336,7 +338,7 @@ pub(crate) fn store_successors(txn: &mut Txn<'_>) {
     }
 }
 
-/// The name of a deployment whose latest or last completed revision has this version.
+/// A deployment whose latest or last completed revision has this version.
 pub(crate) fn user_of(r: &dyn Read, bundle: &str, version: &str) -> Option<Deployment> {
     let mut of_bundle = all(r)
         .into_iter()
@@ -349,7 +351,7 @@ pub(crate) fn user_of(r: &dyn Read, bundle: &str, version: &str) -> Option<Deplo
 
 /// The revision that a rollout belongs to, if it is still stored.
 #[must_use]
-pub fn revision_of(r: &dyn Read, it: &Rollout) -> Option<Revision> {
-    let of = it.standing.as_ref()?;
-    revision(r, &of.deployment, of.revision).filter(|found| found.rollout_id == it.id)
+pub fn revision_of(r: &dyn Read, rollout: &Rollout) -> Option<Revision> {
+    let link = rollout.standing.as_ref()?;
+    revision(r, &link.deployment, link.revision).filter(|found| found.rollout_id == rollout.id)
 }

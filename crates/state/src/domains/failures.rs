@@ -151,10 +151,10 @@ fn has_expired(failure: &Failure, now: u64) -> bool {
     failure.ended_at != 0 && failure.ended_at.saturating_add(KEPT_FOR) < now
 }
 
-/// What fails on a node with these facts and its stored outages.
+/// Returns the present failures of a node, from these facts and its stored outages.
 pub(crate) fn present(r: &dyn Read, device_id: Id, facts: &Facts) -> Present {
     let mut all = Present::new();
-    for (check, state, cause) in facts.checks().filter(|check| check.1 != Health::Ok) {
+    for (check, state, cause) in facts.checks().filter(|(_, state, _)| *state != Health::Ok) {
         all.insert(
             format!("{CHECK}{check}"),
             (state.as_str().to_owned(), cause.to_owned()),

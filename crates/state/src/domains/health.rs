@@ -28,8 +28,8 @@ pub(crate) const EXTRA: Extra = Extra {
     invariants,
     on_restore: |_, _| {},
     on_time_reset: |txn, fix| {
-        txn.change_all(&crate::tables::SILENCES, |it| {
-            fix.fields([&mut it.at, &mut it.until])
+        txn.change_all(&crate::tables::SILENCES, |silence| {
+            fix.fields([&mut silence.at, &mut silence.until])
         })
     },
     on_rollout_end: |_, _| {},
@@ -115,7 +115,7 @@ pub struct Unsilence {
 #[must_use]
 pub fn silences(r: &dyn Read, now: u64) -> Vec<SilenceRecord> {
     let mut all = tables::SILENCES.list(r, (), usize::MAX);
-    all.retain(|it| it.until > now);
+    all.retain(|silence| silence.until > now);
     all
 }
 
@@ -131,15 +131,15 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::Unsilence(Unsilence { scope }) => {
             let is_all = scope.selector.is_empty() && scope.device_id.is_none();
             let mut found = silences(txn, txn.now);
-            found.retain(|it| it.scope == *scope || is_all && it.scope.check == scope.check);
+            found.retain(|silence| silence.scope == *scope || is_all && silence.scope.check == scope.check);
             if let Some(own) = teams::limit_of(txn, txn.actor) {
-                found.retain(|it| own.covers(it.teams.as_ref()));
+                found.retain(|silence| own.covers(silence.teams.as_ref()));
             }
             if found.is_empty() {
                 return Err(Reject::new(Code::NoSuchSilence, [&check::quoted(&scope.check)]));
             }
-            for it in found {
-                end(txn, it.id, "");
+            for silence in found {
+                end(txn, silence.id, "");
             }
         }
     }
@@ -162,55 +162,48 @@ fn silence(txn: &mut Txn<'_>, command: &Silence) -> Result<(), Reject> {
             &format_args!("{} is not a valid name", check::quoted(&scope.check)),
         ));
     } else if !(limits::SECOND..=limits::SILENCE_MAX).contains(&duration_ms) {
-        let most = crate::duration(limits::SILENCE_MAX);
+        let maximum = crate::duration(limits::SILENCE_MAX);
         return Err(check::invalid(
             "the duration",
-            &format_args!("it must be from 1s to {most}"),
+            &format_args!("it must be from 1s to {maximum}"),
         ));
     }
-    let (by, at) = (txn.actor.to_string(), txn.now);
+    let by = txn.actor.to_string();
+    let at = txn.now;
     let of_device = scope.device_id.and_then(|id| teams::records::device(txn, id));
     let teams = teams::limit_of(txn, txn.actor).map(|own| of_device.unwrap_or(own));
-    let is_replaced =
-        |it: &SilenceRecord| it.until <= at || (it.scope == scope && it.teams == teams) || it.id == id;
+    let is_replaced = |silence: &SilenceRecord| {
+        silence.until <= at || (silence.scope == scope && silence.teams == teams) || silence.id == id
+    };
     let (replaced, kept): (Vec<_>, Vec<_>) = silences(txn, 0).into_iter().partition(is_replaced);
     if kept.len() >= limits::SILENCES {
         return Err(Reject::new(
             Code::TooManySilences,
             [&"the cluster", &limits::SILENCES],
         ));
-    } else if kept.iter().filter(|it| it.by == by).count() >= limits::SILENCES_OF_OPERATOR {
+    } else if kept.iter().filter(|silence| silence.by == by).count() >= limits::SILENCES_OF_OPERATOR {
         return Err(Reject::new(
             Code::TooManySilences,
             [&by, &limits::SILENCES_OF_OPERATOR],
         ));
     }
-    replaced.iter().for_each(|it| delete(txn, it.id));
-    let [selector, device, of, why] = details(&scope, teams.as_ref(), &reason);
-    txn.emit(
-        "health.silenced",
-        &scope.check,
-        [
-            selector,
-            device,
-            of,
-            why,
-            ("duration", crate::duration(duration_ms)),
-        ],
-    );
-    txn.put(
-        &tables::SILENCES,
+    for silence in &replaced {
+        delete(txn, silence.id);
+    }
+    let [selector, device, team_names, reason_detail] = details(&scope, teams.as_ref(), &reason);
+    let duration = ("duration", crate::duration(duration_ms));
+    let detail = [selector, device, team_names, reason_detail, duration];
+    txn.emit("health.silenced", &scope.check, detail);
+    let record = SilenceRecord {
         id,
-        &SilenceRecord {
-            id,
-            scope,
-            by,
-            reason,
-            at,
-            until: at.saturating_add(duration_ms),
-            teams,
-        },
-    );
+        scope,
+        by,
+        reason,
+        at,
+        until: at.saturating_add(duration_ms),
+        teams,
+    };
+    txn.put(&tables::SILENCES, id, &record);
     rights::record(txn, Kind::Silence, id);
     Ok(())
 }
@@ -235,16 +228,14 @@ fn delete(txn: &mut Txn<'_>, id: Id) {
 
 /// Ends a silence, and returns its check unless it had expired.
 pub(crate) fn end(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
-    let it = tables::SILENCES.get(txn, id)?;
+    let silence = tables::SILENCES.get(txn, id)?;
     delete(txn, id);
-    (it.until > txn.now).then(|| {
-        txn.emit(
-            "health.unsilenced",
-            &it.scope.check,
-            details(&it.scope, it.teams.as_ref(), reason),
-        );
-        it.scope.check
-    })
+    if silence.until <= txn.now {
+        return None;
+    }
+    let detail = details(&silence.scope, silence.teams.as_ref(), reason);
+    txn.emit("health.unsilenced", &silence.scope.check, detail);
+    Some(silence.scope.check)
 }
 
 fn invariants(r: &dyn Read, findings: &mut Findings) {

@@ -1,4 +1,4 @@
-//! Who may connect to the ports of nodes ([`permission`]), and the record of each open byte stream ([`Connection`]).
+//! Permission to connect to the ports of nodes ([`permission`]), and the records of open streams ([`Connection`]).
 //!
 //! The relaying replica evaluates the access policy, and its pool of streams bounds the number of records. Invariants:
 //! apply and the relay both ask [`permission`]; the entry that deletes a record writes its only `stream.closed` row.
@@ -32,7 +32,11 @@ pub(crate) const EXTRA: Extra = Extra {
         abandon(txn, &CONNECTIONS.ids(txn, (), None, usize::MAX), "restored");
         approvals::withdraw_all_access(txn, reason);
     },
-    on_time_reset: |txn, fix| txn.change_all(&crate::tables::CONNECTIONS, |it| fix.fields([&mut it.at])),
+    on_time_reset: |txn, fix| {
+        txn.change_all(&crate::tables::CONNECTIONS, |connection| {
+            fix.fields([&mut connection.at])
+        });
+    },
     on_rollout_end: |_, _| {},
     on_operator_removed: |_, _| {},
 };
@@ -87,12 +91,15 @@ impl Connection {
     pub fn reason_to_close(&self, r: &dyn Read, now: u64) -> Option<&'static str> {
         let Stream { device_id, port, .. } = &self.opened.stream;
         let is_unapproved = !port.is_empty() && approval_for(r, &self.owner, *device_id, port, now).is_err();
-        let reasons = [
-            (self.is_revoked, "revoked"),
-            (self.is_cut, "cut"),
-            (is_unapproved, "approval"),
-        ];
-        reasons.into_iter().find(|it| it.0).map(|it| it.1)
+        if self.is_revoked {
+            Some("revoked")
+        } else if self.is_cut {
+            Some("cut")
+        } else if is_unapproved {
+            Some("approval")
+        } else {
+            None
+        }
     }
 }
 
@@ -155,8 +162,11 @@ pub fn relayed_by(r: &dyn Read, replica_id: u64) -> Vec<Id> {
 }
 
 pub(crate) fn check_name(port: &str) -> Result<(), Reject> {
-    let invalid = || check::invalid(&format!("the port {}", check::quoted(port)), &names::PORT_RULE);
-    names::is_port(port).then_some(()).ok_or_else(invalid)
+    if names::is_port(port) {
+        return Ok(());
+    }
+    let subject = format!("the port {}", check::quoted(port));
+    Err(check::invalid(&subject, &names::PORT_RULE))
 }
 
 pub(crate) fn principal(r: &dyn Read, actor: &Actor) -> Result<Principal, Reject> {
@@ -193,18 +203,18 @@ pub fn approval_for(
     port: &str,
     now: u64,
 ) -> Result<Option<Id>, Reject> {
-    let missing = || {
-        // A machine may have chosen its name, and the next step is meant to be pasted into a shell.
-        let name = identity::device(r, device_id)
-            .map(|it| it.name)
-            .filter(|it| check::is_short_name(it));
-        Reject::new(
-            Code::ConnectNeedsApproval,
-            [who, &port, &name.unwrap_or(device_id.to_string())],
-        )
-    };
-    let covering = || approvals::covering_access(r, who, device_id, port, now).ok_or_else(missing);
-    approvals::policy(r).guards(port).then(covering).transpose()
+    if !approvals::policy(r).guards(port) {
+        return Ok(None);
+    }
+    if let Some(approval_id) = approvals::covering_access(r, who, device_id, port, now) {
+        return Ok(Some(approval_id));
+    }
+    // A machine may have chosen its name, and the next step is meant to be pasted into a shell.
+    let node = identity::device(r, device_id)
+        .map(|device| device.name)
+        .filter(|name| check::is_short_name(name))
+        .unwrap_or(device_id.to_string());
+    Err(Reject::new(Code::ConnectNeedsApproval, [who, &port, &node]))
 }
 
 /// Checks and stores a new connection. Returns the approval that covers it, if it needs one.
@@ -212,8 +222,11 @@ pub(crate) fn open(txn: &mut Txn<'_>, opened: &OpenStream) -> Result<Option<Id>,
     let Stream {
         id, device_id, port, ..
     } = &opened.stream;
-    let approval = (!port.is_empty()).then(|| permission(txn, txn.actor, *device_id, port, txn.now));
-    let approval = approval.transpose()?.flatten();
+    let approval = if port.is_empty() {
+        None
+    } else {
+        permission(txn, txn.actor, *device_id, port, txn.now)?
+    };
     // A replica may propose the command again after a change of leader.
     if opened.stream.has_record && !CONNECTIONS.has(txn, *id) {
         let new = Connection {
@@ -236,24 +249,28 @@ pub(crate) fn open(txn: &mut Txn<'_>, opened: &OpenStream) -> Result<Option<Id>,
 
 /// Deletes a connection, and returns it if it was open. The caller writes its last row.
 pub(crate) fn remove(txn: &mut Txn<'_>, id: Id) -> Option<Connection> {
-    let it = connection(txn, id)?;
+    let connection = connection(txn, id)?;
     txn.delete(&CONNECTIONS, id);
-    txn.delete(&CONNECTIONS_AT, (it.opened.replica_id, id));
+    txn.delete(&CONNECTIONS_AT, (connection.opened.replica_id, id));
     rights::release(txn, Kind::Connection, id);
-    Some(it)
+    Some(connection)
 }
 
 /// Makes a replica close a connection whose owner has lost the right to it, and returns its description.
 pub(crate) fn revoke(txn: &mut Txn<'_>, id: Id) -> Option<String> {
-    let it = Connection {
+    let connection = Connection {
         is_revoked: true,
         ..connection(txn, id)?
     };
-    txn.put(&CONNECTIONS, id, &it);
-    let node = identity::device(txn, it.opened.stream.device_id)
+    txn.put(&CONNECTIONS, id, &connection);
+    let node = identity::device(txn, connection.opened.stream.device_id)
         .unwrap_or_default()
         .name;
-    Some(format!("{node} {}", it.opened.stream.port).trim_end().to_owned())
+    Some(
+        format!("{node} {}", connection.opened.stream.port)
+            .trim_end()
+            .to_owned(),
+    )
 }
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
@@ -272,13 +289,14 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
 
 fn cut(txn: &mut Txn<'_>, Cut { id, reason }: &Cut) -> Result<(), Reject> {
     check::text("the reason", reason, limits::REASON_MAX)?;
-    let mut it = connection(txn, *id).ok_or_else(|| Reject::new(Code::NoSuchConnection, [id]))?;
-    if !Owner::of(&it.owner, it.at).yields_to(txn, &principal(txn, txn.actor)?, true) {
-        return Err(Reject::new(Code::ForeignConnection, [&it.owner, id]));
+    let mut connection = connection(txn, *id).ok_or_else(|| Reject::new(Code::NoSuchConnection, [id]))?;
+    if !Owner::of(&connection.owner, connection.at).yields_to(txn, &principal(txn, txn.actor)?, true) {
+        return Err(Reject::new(Code::ForeignConnection, [&connection.owner, id]));
     }
-    if !std::mem::replace(&mut it.is_cut, true) {
-        txn.put(&CONNECTIONS, *id, &it);
-        emit(txn, "stream.cut", it, reason);
+    if !connection.is_cut {
+        connection.is_cut = true;
+        txn.put(&CONNECTIONS, *id, &connection);
+        emit(txn, "stream.cut", connection, reason);
     }
     Ok(())
 }
@@ -287,25 +305,25 @@ fn cut(txn: &mut Txn<'_>, Cut { id, reason }: &Cut) -> Result<(), Reject> {
 fn abandon(txn: &mut Txn<'_>, ids: &[Id], reason: &str) -> u32 {
     let mut count = 0;
     for id in ids {
-        if let Some(it) = remove(txn, *id) {
-            emit(txn, "stream.closed", it, reason);
+        if let Some(connection) = remove(txn, *id) {
+            emit(txn, "stream.closed", connection, reason);
             count += 1;
         }
     }
     count
 }
 
-fn emit(txn: &mut Txn<'_>, action: &'static str, it: Connection, reason: &str) {
-    let [device, run, port, unit] = it.opened.stream.details();
+fn emit(txn: &mut Txn<'_>, action: &'static str, connection: Connection, reason: &str) {
+    let [device, run, port, unit] = connection.opened.stream.details();
     let detail = [
         device,
         run,
         port,
         unit,
-        ("operator", it.owner.operator),
+        ("operator", connection.owner.operator),
         ("reason", reason.to_owned()),
     ];
-    txn.emit(action, it.opened.stream.id, detail);
+    txn.emit(action, connection.opened.stream.id, detail);
 }
 
 /// The feature level that the fields for ports need in the commands of other domains.
@@ -323,23 +341,23 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
     if stream.is_some_and(|stream| !stream.unit.is_empty()) {
         return Feature::LogStreams.level();
     }
-    let is_new = |it: &Stream| it.has_record || !it.port.is_empty();
+    let is_new = |stream: &Stream| stream.has_record || !stream.port.is_empty();
     Feature::Ports.level_if(match command {
         Access(access::Command {
-            action: Some(access::Action::CreateToken(it)),
-        }) => it.connect,
+            action: Some(access::Action::CreateToken(create)),
+        }) => create.connect,
         Approvals(approvals::Command {
-            action: Some(approvals::Action::SetPolicy(it)),
-        }) => it.policy.connections.is_some(),
+            action: Some(approvals::Action::SetPolicy(set)),
+        }) => set.policy.connections.is_some(),
         _ => stream.is_some_and(is_new),
     })
 }
 
 fn invariants(r: &dyn Read, findings: &mut Findings) {
     let all = connections(r, None, usize::MAX);
-    let indexed = all
-        .iter()
-        .filter(|it| CONNECTIONS_AT.has(r, (it.opened.replica_id, it.opened.stream.id)));
+    let indexed = all.iter().filter(|connection| {
+        CONNECTIONS_AT.has(r, (connection.opened.replica_id, connection.opened.stream.id))
+    });
     let found = [indexed.count(), CONNECTIONS_AT.list(r, (), usize::MAX).len()];
     findings.equal(
         "connections are indexed by their replica",

@@ -43,7 +43,7 @@ pub struct Teams {
 impl Teams {
     /// The teams with these names. Empty names are left out, and `None` is returned if no other remains.
     pub fn of<T: Into<String>>(names: impl IntoIterator<Item = T>) -> Option<Teams> {
-        let names = BTreeSet::from_iter(names.into_iter().map(Into::into).filter(|it| !it.is_empty()));
+        let names = BTreeSet::from_iter(names.into_iter().map(Into::into).filter(|name| !name.is_empty()));
         (!names.is_empty()).then(|| Teams {
             names: Vec::from_iter(names),
         })
@@ -58,13 +58,13 @@ impl Teams {
     /// Whether this team is one of them.
     #[must_use]
     pub fn has(&self, team: &str) -> bool {
-        self.names.iter().any(|it| it == team)
+        self.names.iter().any(|name| name == team)
     }
 
     /// Whether a record of the teams `of` lies within these.
     #[must_use]
     pub fn covers(&self, of: Option<&Teams>) -> bool {
-        of.is_some_and(|of| !of.names.is_empty() && of.names.iter().all(|it| self.has(it)))
+        of.is_some_and(|of| !of.names.is_empty() && of.names.iter().all(|name| self.has(name)))
     }
 
     /// The teams that both limits allow. There may be none.
@@ -73,7 +73,8 @@ impl Teams {
         let Some(mut both) = one else {
             return other.cloned();
         };
-        both.names.retain(|name| other.is_none_or(|it| it.has(name)));
+        both.names
+            .retain(|name| other.is_none_or(|other| other.has(name)));
         Some(both)
     }
 
@@ -82,7 +83,7 @@ impl Teams {
     /// # Errors
     /// [`Code::BadTeamName`], [`Code::FieldInvalid`].
     pub fn check(&self) -> Result<(), Reject> {
-        if let Some(name) = self.names.iter().find(|it| !check::is_short_name(it)) {
+        if let Some(name) = self.names.iter().find(|name| !check::is_short_name(name)) {
             return Err(Reject::new(Code::BadTeamName, [&check::quoted(name)]));
         } else if !self.names.is_sorted_by(|one, next| one < next) {
             return Err(check::invalid("the list of teams", &"it is not in order"));
@@ -119,15 +120,19 @@ impl Restriction {
     #[must_use]
     pub fn and(self, other: Option<&Restriction>) -> Restriction {
         Restriction {
-            teams: Teams::both(self.teams, other.and_then(|it| it.teams.as_ref())),
-            work_only: self.work_only || other.is_some_and(|it| it.work_only),
+            teams: Teams::both(self.teams, other.and_then(|other| other.teams.as_ref())),
+            work_only: self.work_only || other.is_some_and(|other| other.work_only),
         }
     }
 
     /// The details of a journal row. They are not named `teams`, which says who may see the row.
-    pub(crate) fn details(it: Option<&Restriction>) -> [(&'static str, String); 2] {
-        let teams = it.and_then(|it| it.teams.as_ref()).map(Teams::to_string);
-        let work_only = it.is_some_and(|it| it.work_only).then(|| "true".to_owned());
+    pub(crate) fn details(restriction: Option<&Restriction>) -> [(&'static str, String); 2] {
+        let teams = restriction
+            .and_then(|restriction| restriction.teams.as_ref())
+            .map(Teams::to_string);
+        let work_only = restriction
+            .is_some_and(|restriction| restriction.work_only)
+            .then(|| "true".to_owned());
         [
             ("limited_to", teams.unwrap_or_default()),
             ("work_only", work_only.unwrap_or_default()),
@@ -193,18 +198,21 @@ struct Restricted {
     restriction: Option<Restriction>,
 }
 
-/// The restriction of an operator who presents the credential `shown`. A token may narrow it.
+/// The restriction of an operator who presents the credential with this fingerprint. A token may narrow it.
 #[must_use]
-pub fn restriction_of(r: &dyn Read, operator: &str, shown: Fingerprint) -> Restriction {
+pub fn restriction_of(r: &dyn Read, operator: &str, credential: Fingerprint) -> Restriction {
     let own = OPERATORS
         .part::<Restricted>(r, operator)
-        .and_then(|it| it.restriction);
-    own.unwrap_or_default().and(of_token(r, shown).as_ref())
+        .and_then(|stored| stored.restriction);
+    own.unwrap_or_default().and(of_token(r, credential).as_ref())
 }
 
-/// The restriction of the credential `shown` itself.
-pub(crate) fn of_token(r: &dyn Read, shown: Fingerprint) -> Option<Restriction> {
-    access::is_token_key(shown).then(|| TOKENS.part::<Restricted>(r, shown)?.restriction)?
+/// The restriction of the credential itself, if it is a token.
+pub(crate) fn of_token(r: &dyn Read, credential: Fingerprint) -> Option<Restriction> {
+    if !access::is_token_key(credential) {
+        return None;
+    }
+    TOKENS.part::<Restricted>(r, credential)?.restriction
 }
 
 /// The teams to which an actor is limited.
@@ -222,7 +230,7 @@ pub const NOT_SHOWN: &str = "(not shown)";
 /// The name of a record of the teams `of`, for a message to a reader with this limit.
 #[must_use]
 pub fn shown(limit: Option<&Teams>, of: Option<&Teams>, name: String) -> String {
-    match limit.is_none_or(|it| it.covers(of)) {
+    match limit.is_none_or(|limit| limit.covers(of)) {
         true => name,
         false => NOT_SHOWN.to_owned(),
     }
@@ -237,7 +245,7 @@ pub fn of_device(r: &dyn Read, device_id: Id) -> String {
 /// Whether work for these teams may reach the device.
 #[must_use]
 pub fn reaches(r: &dyn Read, teams: Option<&Teams>, device_id: Id) -> bool {
-    teams.is_none_or(|it| it.has(&of_device(r, device_id)))
+    teams.is_none_or(|teams| teams.has(&of_device(r, device_id)))
 }
 
 /// The ids of a team's devices, including removed ones.
@@ -255,8 +263,11 @@ pub fn all(r: &dyn Read) -> Vec<Team> {
 /// Those of the teams that do not exist yet.
 #[must_use]
 pub fn unknown(r: &dyn Read, teams: Option<&Teams>) -> Vec<String> {
-    let names = teams.into_iter().flat_map(|it| &it.names);
-    names.filter(|it| !TEAMS.has(r, it.as_str())).cloned().collect()
+    let names = teams.into_iter().flat_map(|teams| &teams.names);
+    names
+        .filter(|name| !TEAMS.has(r, name.as_str()))
+        .cloned()
+        .collect()
 }
 
 /// Checks that the teams exist.
@@ -264,28 +275,37 @@ pub fn unknown(r: &dyn Read, teams: Option<&Teams>) -> Vec<String> {
 /// # Errors
 /// [`Code::NoSuchTeam`], or an invalid name.
 pub fn check_known(r: &dyn Read, teams: Option<&Teams>) -> Result<(), Reject> {
-    teams.map_or(Ok(()), Teams::check)?;
-    let first = unknown(r, teams).into_iter().next();
-    first.map_or(Ok(()), |name| Err(Reject::new(Code::NoSuchTeam, [&name])))
+    if let Some(teams) = teams {
+        teams.check()?;
+    }
+    match unknown(r, teams).first() {
+        Some(name) => Err(Reject::new(Code::NoSuchTeam, [name])),
+        None => Ok(()),
+    }
 }
 
 /// The feature level that the fields for teams need in the commands of other domains.
 pub(crate) fn field_level(command: &crate::Command) -> u32 {
     use crate::Command::{Access, Bundles, Pairing, Rollouts};
     Feature::Teams.level_if(match command {
-        Access(it) => match &it.action {
-            Some(access::Action::AddOperator(it)) => it.restriction.is_some(),
-            Some(access::Action::CreateToken(it)) => it.restriction.is_some(),
-            Some(access::Action::CompanySignIn(it)) => it.restriction.is_some(),
+        Access(command) => match &command.action {
+            Some(access::Action::AddOperator(add)) => add.restriction.is_some(),
+            Some(access::Action::CreateToken(create)) => create.restriction.is_some(),
+            Some(access::Action::CompanySignIn(sign_in)) => sign_in.restriction.is_some(),
             _ => false,
         },
-        Pairing(it) => {
-            matches!(&it.action, Some(crate::pairing::Action::CreateKey(it)) if !it.team.is_empty())
-        }
-        Bundles(it) => matches!(&it.action, Some(crate::bundles::Action::Push(it)) if it.teams.is_some()),
-        Rollouts(it) => {
-            matches!(&it.action, Some(crate::rollouts::Action::Start(it)) if it.selection.teams.is_some())
-        }
+        Pairing(command) => match &command.action {
+            Some(crate::pairing::Action::CreateKey(create)) => !create.team.is_empty(),
+            _ => false,
+        },
+        Bundles(command) => match &command.action {
+            Some(crate::bundles::Action::Push(push)) => push.teams.is_some(),
+            _ => false,
+        },
+        Rollouts(command) => match &command.action {
+            Some(crate::rollouts::Action::Start(start)) => start.selection.teams.is_some(),
+            _ => false,
+        },
         _ => false,
     })
 }

@@ -46,28 +46,24 @@ impl PortAccess {
     }
 
     pub(super) fn description(&self) -> String {
-        let (count, ports) = (self.devices.len(), self.ports.join(", "));
+        let count = self.devices.len();
+        let ports = self.ports.join(", ");
         format!("{ports} on {count} {}", if count == 1 { "node" } else { "nodes" })
     }
 
     /// Lists the parts for the approver. A node has its id too, because operators can rename it.
     #[must_use]
     pub fn terms(&self, r: &dyn Read) -> Vec<(&'static str, String)> {
-        let node = |id: &Id| {
-            (
-                "node",
-                format!(
-                    "{} ({id})",
-                    quoted(&identity::device(r, *id).unwrap_or_default().name)
-                ),
-            )
-        };
-        let first = [
+        let mut terms = vec![
             ("owner", self.owner.to_string()),
             ("ports", self.ports.join(", ")),
             ("duration", duration(self.duration_ms)),
         ];
-        first.into_iter().chain(self.devices.iter().map(node)).collect()
+        for id in &self.devices {
+            let name = identity::device(r, *id).unwrap_or_default().name;
+            terms.push(("node", format!("{} ({id})", quoted(&name))));
+        }
+        terms
     }
 }
 
@@ -78,7 +74,7 @@ impl Policy {
         self.connections
             .iter()
             .flat_map(|list| list.split(','))
-            .any(|it| it == port || it == ALL_PORTS)
+            .any(|guarded| guarded == port || guarded == ALL_PORTS)
     }
 }
 
@@ -95,64 +91,76 @@ pub(super) fn setting(asked: &Policy, before: &Policy) -> Result<Option<String>,
         .connections
         .clone()
         .or(before.connections.clone())
-        .filter(|it| it != NO_PORTS);
-    if let Some(list) = list.as_ref().filter(|it| *it != ALL_PORTS) {
+        .filter(|list| list != NO_PORTS);
+    if let Some(list) = list.as_ref().filter(|list| *list != ALL_PORTS) {
         check::count("the list of ports", list.split(',').count(), limits::PORTS)?;
         list.split(',').try_for_each(ports::check_name)?;
     }
     Ok(list)
 }
 
-/// The approval in effect that lets `who` connect to this port of this node.
+/// The approval in effect that lets `principal` connect to this port of this node.
 pub(crate) fn covering_access(
     r: &dyn Read,
-    who: &Principal,
+    principal: &Principal,
     device_id: Id,
     port: &str,
     now: u64,
 ) -> Option<Id> {
-    let covers = |it: &Approval| {
-        it.access.as_ref().is_some_and(|access| {
+    let covers = |approval: &Approval| {
+        approval.access.as_ref().is_some_and(|access| {
             access.devices.contains(&device_id)
-                && access.ports.iter().any(|it| it == port)
-                && Owner::of(&access.owner, it.requested_at).is_without_sharing(r, who)
+                && access.ports.iter().any(|name| name == port)
+                && Owner::of(&access.owner, approval.requested_at).is_without_sharing(r, principal)
                 // A person owns their token's request, but the approver has seen only the token.
-                && Owner::of(who, now).is_without_sharing(r, &access.owner)
+                && Owner::of(principal, now).is_without_sharing(r, &access.owner)
         })
     };
-    let all = standing(r, &format!("operator/{}", who.operator), "", "", RISK as u32, now);
-    all.into_iter().find(covers).map(|it| it.id)
+    let all = standing(
+        r,
+        &format!("operator/{}", principal.operator),
+        "",
+        "",
+        RISK as u32,
+        now,
+    );
+    all.into_iter().find(covers).map(|approval| approval.id)
 }
 
-fn check_request(txn: &Txn<'_>, it: &RequestAccess) -> Result<(), Reject> {
-    check::id("the approval's id", it.approval_id)?;
-    check::text("the reason", &it.reason, limits::REASON_MAX)?;
-    check::count("the list of nodes", it.devices.len(), limits::ACCESS_NODES)?;
-    check::count("the list of ports", it.ports.len(), limits::PORTS)?;
-    it.ports.iter().try_for_each(|port| ports::check_name(port))?;
-    let cause = if approval(txn, it.approval_id).is_some() {
+fn check_request(txn: &Txn<'_>, request: &RequestAccess) -> Result<(), Reject> {
+    check::id("the approval's id", request.approval_id)?;
+    check::text("the reason", &request.reason, limits::REASON_MAX)?;
+    check::count("the list of nodes", request.devices.len(), limits::ACCESS_NODES)?;
+    check::count("the list of ports", request.ports.len(), limits::PORTS)?;
+    request
+        .ports
+        .iter()
+        .try_for_each(|port| ports::check_name(port))?;
+    let cause = if approval(txn, request.approval_id).is_some() {
         "its id is in use"
-    } else if it.devices.is_empty() {
+    } else if request.devices.is_empty() {
         "it selects no node"
-    } else if !(limits::SECOND..=limits::GRANT_TTL_MAX).contains(&it.duration_ms) {
+    } else if !(limits::SECOND..=limits::GRANT_TTL_MAX).contains(&request.duration_ms) {
         "its duration must be from 1s to 7d"
-    } else if !it.ports.iter().any(|port| policy(txn).guards(port)) {
+    } else if !request.ports.iter().any(|port| policy(txn).guards(port)) {
         "the approval policy requires no second person for these ports, so connect without a request"
     } else {
-        return check_duration(txn, it.duration_ms);
+        return check_duration(txn, request.duration_ms);
     };
     Err(check::invalid("the request", &cause))
 }
 
 /// Applies the approval policy's limit on standing decisions, which may be lowered while a request waits.
 fn check_duration(r: &dyn Read, duration_ms: u64) -> Result<(), Reject> {
-    let longest = policy(r).max_timebox;
+    let max_timebox = policy(r).max_timebox;
     let cause = format!(
         "the approval policy allows at most {}; an admin can change that with --max-timebox",
-        duration(longest)
+        duration(max_timebox)
     );
-    let is_allowed = duration_ms <= longest;
-    (is_allowed.then_some(())).ok_or_else(|| check::invalid("the duration", &cause))
+    if duration_ms > max_timebox {
+        return Err(check::invalid("the duration", &cause));
+    }
+    Ok(())
 }
 
 pub(crate) fn request_access(txn: &mut Txn<'_>, command: &RequestAccess) -> Result<(), Reject> {
@@ -250,16 +258,14 @@ pub(crate) fn open_access(r: &dyn Read) -> Vec<Approval> {
 /// Withdraws an approval of connections, and returns its description.
 pub(crate) fn withdraw_access(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
     let found = approval(txn, id).filter(Approval::is_open_access)?;
-    Some(
-        decide::end(txn, found, ApprovalState::Withdrawn, reason)
-            .access?
-            .description(),
-    )
+    let withdrawn = decide::end(txn, found, ApprovalState::Withdrawn, reason);
+    Some(withdrawn.access?.description())
 }
 
-/// Withdraws all of them after a restore, which must not bring back an access that was ended after the backup.
+/// Withdraws all approvals of connections after a restore, which must not bring back an access that was ended after
+/// the backup.
 pub(crate) fn withdraw_all_access(txn: &mut Txn<'_>, reason: &str) {
-    for it in open_access(txn) {
-        withdraw_access(txn, it.id, reason);
+    for approval in open_access(txn) {
+        withdraw_access(txn, approval.id, reason);
     }
 }

@@ -64,7 +64,8 @@ pub fn plan_reset(r: &dyn Read, log_ms: u64, true_ms: u64) -> Correction {
 /// samples surround it: in a new cluster, or over a day later.
 fn noted_jump(r: &dyn Read, by_ms: u64, times: &[u64]) -> Option<(u64, u64)> {
     let meta = crate::meta::meta(r);
-    let (from, to) = (meta.jumped_from, meta.jumped_to);
+    let from = meta.jumped_from;
+    let to = meta.jumped_to;
     // The note adds up the jumps of one hold. It describes a single jump only if nothing happened in between.
     let is_single = from < to && !times.iter().any(|time| (from + 1..to).contains(time));
     let lengths = by_ms.saturating_sub(SKEW)..=by_ms + RESTART;

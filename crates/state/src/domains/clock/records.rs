@@ -44,125 +44,153 @@ pub(super) fn correct(txn: &mut Txn<'_>, fix: Correction) {
 }
 
 fn cluster(txn: &mut Txn<'_>, fix: Correction) {
-    txn.change_all(&t::CLUSTER, |it| {
-        fix.fields([&mut it.created_at, &mut it.records_tokens_since]);
+    txn.change_all(&t::CLUSTER, |cluster| {
+        fix.fields([&mut cluster.created_at, &mut cluster.records_tokens_since]);
     });
-    txn.change_all(&t::REPLICAS, |it| {
-        fix.fields([&mut it.joined_at, &mut it.removed_at]);
-        if let Some(placement) = &mut it.placement {
+    txn.change_all(&t::REPLICAS, |replica| {
+        fix.fields([&mut replica.joined_at, &mut replica.removed_at]);
+        if let Some(placement) = &mut replica.placement {
             fix.fields([&mut placement.served_until, &mut placement.announced_at]);
         }
     });
     txn.change_all(&t::DRILL, |drill| fix.fields([&mut drill.begun_at]));
-    txn.change_all(&t::BACKUPS, |it| {
-        fix.fields([&mut it.scheduled_at, &mut it.tried_at, &mut it.exported_at]);
-        fix.fields(it.newest.as_mut().map(|newest| &mut newest.taken_at));
+    txn.change_all(&t::BACKUPS, |backups| {
+        fix.fields([
+            &mut backups.scheduled_at,
+            &mut backups.tried_at,
+            &mut backups.exported_at,
+        ]);
+        fix.fields(backups.newest.as_mut().map(|newest| &mut newest.taken_at));
     });
-    txn.change_all(&t::RESTORATION, |it| {
-        it.at = fix.time(it.at);
-        fix.fields([&mut it.opened_at]);
-        it.readmits_until = fix.extendable_expiry(it.readmits_until);
+    txn.change_all(&t::RESTORATION, |restoration| {
+        restoration.at = fix.time(restoration.at);
+        fix.fields([&mut restoration.opened_at]);
+        restoration.readmits_until = fix.extendable_expiry(restoration.readmits_until);
     });
-    txn.change_all(&t::JOURNAL_LEDGERS, |it: &mut journal::Ledger| {
-        fix.fields([&mut it.oldest_at, &mut it.displaced_at]);
+    txn.change_all(&t::JOURNAL_LEDGERS, |ledger: &mut journal::Ledger| {
+        fix.fields([&mut ledger.oldest_at, &mut ledger.displaced_at]);
     });
-    txn.change_all(&t::POLICY_VERSIONS, |it| fix.fields([&mut it.set_at]));
-    txn.change_all(&t::EGRESS_POLICY, |it| fix.fields([&mut it.set_at]));
-    txn.change_all(&t::EGRESS_PROXIES, |it| fix.fields([&mut it.attested_until]));
-    txn.change_all(&t::KEKS, |it| fix.fields([&mut it.rekeyed_at]));
-    txn.change_all(&t::SECRETS, |it| {
-        fix.fields([&mut it.last_used_at]);
-        fix.fields(it.versions.iter_mut().map(|version| &mut version.destroyed_at));
+    txn.change_all(&t::POLICY_VERSIONS, |version| fix.fields([&mut version.set_at]));
+    txn.change_all(&t::EGRESS_POLICY, |policy| fix.fields([&mut policy.set_at]));
+    txn.change_all(&t::EGRESS_PROXIES, |proxy| {
+        fix.fields([&mut proxy.attested_until])
     });
-    txn.change_all(&t::RATE_USAGE, |it| {
-        it.full_at_us = fix.time(it.full_at_us / 1_000) * 1_000;
+    txn.change_all(&t::KEKS, |keks| fix.fields([&mut keks.rekeyed_at]));
+    txn.change_all(&t::SECRETS, |secret| {
+        fix.fields([&mut secret.last_used_at]);
+        fix.fields(
+            secret
+                .versions
+                .iter_mut()
+                .map(|version| &mut version.destroyed_at),
+        );
+    });
+    txn.change_all(&t::RATE_USAGE, |usage| {
+        usage.full_at_us = fix.time(usage.full_at_us / 1_000) * 1_000;
     });
 }
 
 fn credentials(txn: &mut Txn<'_>, fix: Correction) {
-    txn.change_all(&t::OPERATORS, |it| {
-        it.expires_at = fix.extendable_expiry(it.expires_at);
-        fix.fields([&mut it.created_at, &mut it.removed_at])
+    txn.change_all(&t::OPERATORS, |operator| {
+        operator.expires_at = fix.extendable_expiry(operator.expires_at);
+        fix.fields([&mut operator.created_at, &mut operator.removed_at])
     });
-    txn.change_all(&t::FORGOTTEN, |it| {
-        fix.fields([&mut it.created_at, &mut it.removed_at])
+    txn.change_all(&t::FORGOTTEN, |operator| {
+        fix.fields([&mut operator.created_at, &mut operator.removed_at])
     });
-    txn.change_all(&t::TOKENS, |it| {
-        it.expires_at = if it.created_at >= fix.wrong_since() {
-            fix.strict().expiry(it.expires_at)
+    txn.change_all(&t::TOKENS, |token| {
+        token.expires_at = if token.created_at >= fix.wrong_since() {
+            fix.strict().expiry(token.expires_at)
         } else {
-            fix.earlier_expiry(it.expires_at)
+            fix.earlier_expiry(token.expires_at)
         };
-        fix.fields([&mut it.created_at]);
-        fix.fields(it.usage.as_mut().map(|usage| &mut usage.since));
+        fix.fields([&mut token.created_at]);
+        fix.fields(token.usage.as_mut().map(|usage| &mut usage.since));
     });
-    txn.change_all(&t::ENROLMENT_KEYS, |it| {
-        it.expires_at = if it.created_at >= fix.wrong_since() {
-            fix.strict().expiry(it.expires_at)
+    txn.change_all(&t::ENROLMENT_KEYS, |key| {
+        key.expires_at = if key.created_at >= fix.wrong_since() {
+            fix.strict().expiry(key.expires_at)
         } else {
-            fix.extendable_expiry(it.expires_at)
+            fix.extendable_expiry(key.expires_at)
         };
-        fix.fields([&mut it.created_at, &mut it.revoked_at, &mut it.last_used_at]);
+        fix.fields([&mut key.created_at, &mut key.revoked_at, &mut key.last_used_at]);
         // Readers subtract the two, to get the key's lifetime.
-        it.expires_at = it.expires_at.max(it.created_at);
+        key.expires_at = key.expires_at.max(key.created_at);
     });
-    txn.change_all(&t::JOIN_TOKENS, |it| {
-        fix.fields([&mut it.created_at, &mut it.revoked_at]);
-        it.expires_at = fix.strict().time(it.expires_at);
+    txn.change_all(&t::JOIN_TOKENS, |token| {
+        fix.fields([&mut token.created_at, &mut token.revoked_at]);
+        token.expires_at = fix.strict().time(token.expires_at);
     });
-    txn.change_all(&t::CODES, |it| {
-        fix.fields([&mut it.created_at, &mut it.closed_at]);
-        it.expires_at = fix.strict().time(it.expires_at);
-        fix.fields(it.attempts.iter_mut().map(|attempt| &mut attempt.at));
+    txn.change_all(&t::CODES, |code| {
+        fix.fields([&mut code.created_at, &mut code.closed_at]);
+        code.expires_at = fix.strict().time(code.expires_at);
+        fix.fields(code.attempts.iter_mut().map(|attempt| &mut attempt.at));
     });
-    txn.change_all(&t::PAIRINGS, |it| {
-        fix.fields([&mut it.created_at, &mut it.expires_at, &mut it.decided_at]);
+    txn.change_all(&t::PAIRINGS, |request| {
+        fix.fields([
+            &mut request.created_at,
+            &mut request.expires_at,
+            &mut request.decided_at,
+        ]);
     });
-    txn.change_all(&t::PAIRING_TOTALS, |it| {
-        fix.fields(it.failures.iter_mut().map(|attempt| &mut attempt.at));
+    txn.change_all(&t::PAIRING_TOTALS, |totals| {
+        fix.fields(totals.failures.iter_mut().map(|attempt| &mut attempt.at));
     });
 }
 
 fn devices(txn: &mut Txn<'_>, fix: Correction) {
-    txn.change_all(&t::DEVICES, |it| {
+    txn.change_all(&t::DEVICES, |device| {
         fix.fields([
-            &mut it.paired_at,
-            &mut it.revoked_at,
-            &mut it.counter_at,
-            &mut it.recovered_at,
+            &mut device.paired_at,
+            &mut device.revoked_at,
+            &mut device.counter_at,
+            &mut device.recovered_at,
         ]);
-        fix.fields(it.suspicion.as_mut().map(|suspicion| &mut suspicion.since));
-        if let Some(rotation) = &mut it.rotation {
+        fix.fields(device.suspicion.as_mut().map(|suspicion| &mut suspicion.since));
+        if let Some(rotation) = &mut device.rotation {
             fix.fields([&mut rotation.requested_at, &mut rotation.deadline_at]);
             fix.fields([&mut rotation.fetched_at, &mut rotation.used_at]);
         }
     });
     let now = txn.now;
-    txn.change_all(&t::CERTIFICATES, |it| {
-        fix.fields([&mut it.issued_at, &mut it.used_at, &mut it.superseded_at]);
+    txn.change_all(&t::CERTIFICATES, |certificate| {
+        fix.fields([
+            &mut certificate.issued_at,
+            &mut certificate.used_at,
+            &mut certificate.superseded_at,
+        ]);
         // Such a certificate would count as an admin's way in now, and become valid when it is long forgotten. A node
         // needs its own to get the next one.
-        let is_for_the_future = it.not_before > now + limits::DAY;
-        if is_for_the_future && it.kind() == CertificateKind::Operator && identity::works(it, now) {
-            it.set_status(CertificateStatus::Superseded);
-            it.superseded_at = now;
+        let is_for_the_future = certificate.not_before > now + limits::DAY;
+        if is_for_the_future
+            && certificate.kind() == CertificateKind::Operator
+            && identity::works(certificate, now)
+        {
+            certificate.set_status(CertificateStatus::Superseded);
+            certificate.superseded_at = now;
         }
     });
-    txn.change_all(&t::CERTIFICATE_POLICY, |it| fix.fields([&mut it.set_at]));
-    txn.change_all(&t::BANS, |it| {
-        fix.fields([&mut it.revoked_at, &mut it.removed_at])
+    txn.change_all(&t::CERTIFICATE_POLICY, |policy| fix.fields([&mut policy.set_at]));
+    txn.change_all(&t::BANS, |ban| {
+        fix.fields([&mut ban.revoked_at, &mut ban.removed_at])
     });
 }
 
 fn authorities(txn: &mut Txn<'_>, fix: Correction) {
-    txn.change_all(&t::CA, |it| fix.fields([&mut it.phase_since]));
-    txn.change_all(&t::ROOTS, |it| fix.fields([&mut it.added_at, &mut it.retired_at]));
-    txn.change_all(&t::AUTHORITIES, |it| {
-        fix.fields([&mut it.created_at, &mut it.since, &mut it.rotation_asked_at]);
+    txn.change_all(&t::CA, |ca| fix.fields([&mut ca.phase_since]));
+    txn.change_all(&t::ROOTS, |root| {
+        fix.fields([&mut root.added_at, &mut root.retired_at])
     });
-    txn.change_all(&t::DEVICE_ACKS, |it| fix.fields([&mut it.at]));
-    txn.change_all(&t::MEMBER_ACKS, |it| fix.fields([&mut it.at]));
-    txn.change_all(&t::REVOKED, |it| fix.fields([&mut it.revoked_at]));
+    txn.change_all(&t::AUTHORITIES, |authority| {
+        fix.fields([
+            &mut authority.created_at,
+            &mut authority.since,
+            &mut authority.rotation_asked_at,
+        ]);
+    });
+    txn.change_all(&t::DEVICE_ACKS, |ack| fix.fields([&mut ack.at]));
+    txn.change_all(&t::MEMBER_ACKS, |ack| fix.fields([&mut ack.at]));
+    txn.change_all(&t::REVOKED, |revocation| fix.fields([&mut revocation.revoked_at]));
     // The revocation lists were signed for the future. The replicas publish those that are missing.
     for list in ca::crls(txn) {
         txn.delete(&t::CRLS, (list.replica_id, list.number));
@@ -187,20 +215,20 @@ fn authorities(txn: &mut Txn<'_>, fix: Correction) {
 }
 
 fn nodes(txn: &mut Txn<'_>, fix: Correction) {
-    txn.change_all(&t::NODES, |it| {
+    txn.change_all(&t::NODES, |node| {
         fix.fields([
-            &mut it.registered_at,
-            &mut it.status_since,
-            &mut it.last_seen_at,
-            &mut it.due_at,
+            &mut node.registered_at,
+            &mut node.status_since,
+            &mut node.last_seen_at,
+            &mut node.due_at,
         ]);
-        fix.fields(it.session.as_mut().map(|session| &mut session.attached_at));
-        fix.fields(it.conditions.iter_mut().map(|condition| &mut condition.since));
-        fix.fields(it.cordon.as_mut().map(|cordon| &mut cordon.at));
+        fix.fields(node.session.as_mut().map(|session| &mut session.attached_at));
+        fix.fields(node.conditions.iter_mut().map(|condition| &mut condition.since));
+        fix.fields(node.cordon.as_mut().map(|cordon| &mut cordon.at));
     });
-    txn.change_all(&t::FACTS, |it| {
-        fix.fields([&mut it.changed_at, &mut it.refilled_at]);
-        fix.fields([&mut it.bundles_refilled_at, &mut it.checks_refilled_at]);
+    txn.change_all(&t::FACTS, |facts| {
+        fix.fields([&mut facts.changed_at, &mut facts.refilled_at]);
+        fix.fields([&mut facts.bundles_refilled_at, &mut facts.checks_refilled_at]);
     });
 }
 
@@ -216,58 +244,69 @@ fn jobs(txn: &mut Txn<'_>, fix: Correction) {
             txn.mark(&t::WAITING, dispatch::waiting_key(&after));
         }
     }
-    txn.change_all(&t::DISPATCHES, |it| {
-        fix.fields([&mut it.submitted_at, &mut it.assigned_at, &mut it.ended_at]);
-        fix.fields([&mut it.deadline_at, &mut it.not_before, &mut it.deliver_by]);
-        for attempt in &mut it.attempts {
+    txn.change_all(&t::DISPATCHES, |job| {
+        fix.fields([&mut job.submitted_at, &mut job.assigned_at, &mut job.ended_at]);
+        fix.fields([&mut job.deadline_at, &mut job.not_before, &mut job.deliver_by]);
+        for attempt in &mut job.attempts {
             fix.fields([&mut attempt.assigned_at, &mut attempt.ended_at]);
         }
-        fix.fields(it.mediation.as_mut().map(|mediation| &mut mediation.since));
-        fix.fields(it.late.as_mut().map(|late| &mut late.at));
-        fix.fields(it.cancel.as_mut().map(|cancel| &mut cancel.at));
+        fix.fields(job.mediation.as_mut().map(|mediation| &mut mediation.since));
+        fix.fields(job.late.as_mut().map(|late| &mut late.at));
+        fix.fields(job.cancel.as_mut().map(|cancel| &mut cancel.at));
     });
-    txn.change_all(&t::DISPATCH_TOTALS, |it| fix.fields([&mut it.finished_oldest]));
+    txn.change_all(&t::DISPATCH_TOTALS, |totals| {
+        fix.fields([&mut totals.finished_oldest])
+    });
     // The references to the files' blobs have the same expiry.
-    txn.change_all(&t::JOB_FILES, |it| {
-        it.expires_at = fix.period_end(it.expires_at.saturating_sub(KEPT_FOR), it.expires_at);
+    txn.change_all(&t::JOB_FILES, |files| {
+        files.expires_at = fix.period_end(files.expires_at.saturating_sub(KEPT_FOR), files.expires_at);
     });
 }
 
 fn rollouts(txn: &mut Txn<'_>, fix: Correction) {
-    txn.change_all(&t::ROLLOUTS, |it| {
+    txn.change_all(&t::ROLLOUTS, |rollout| {
         fix.fields([
-            &mut it.created_at,
-            &mut it.until_at,
-            &mut it.soak_until,
-            &mut it.ended_at,
+            &mut rollout.created_at,
+            &mut rollout.until_at,
+            &mut rollout.soak_until,
+            &mut rollout.ended_at,
         ]);
     });
-    txn.change_all(&t::TARGETS, |it| {
+    txn.change_all(&t::TARGETS, |target| {
         fix.fields([
-            &mut it.started_at,
-            &mut it.ended_at,
-            &mut it.silent_at,
-            &mut it.settles_at,
+            &mut target.started_at,
+            &mut target.ended_at,
+            &mut target.silent_at,
+            &mut target.settles_at,
         ]);
     });
 }
 
 fn workers(txn: &mut Txn<'_>, fix: Correction) {
-    txn.change_all(&t::FLEET_POLICY, |it| fix.fields([&mut it.set_at]));
-    txn.change_all(&t::WORKERS, |it| {
-        fix.fields([&mut it.registered_at, &mut it.lifecycle_since, &mut it.away_since]);
+    txn.change_all(&t::FLEET_POLICY, |policy| fix.fields([&mut policy.set_at]));
+    txn.change_all(&t::WORKERS, |worker| {
         fix.fields([
-            &mut it.reverify_at,
-            &mut it.cleanup_at,
-            &mut it.due_at,
-            &mut it.lost_at,
+            &mut worker.registered_at,
+            &mut worker.lifecycle_since,
+            &mut worker.away_since,
         ]);
-        if let Some(attested) = &mut it.attested {
+        fix.fields([
+            &mut worker.reverify_at,
+            &mut worker.cleanup_at,
+            &mut worker.due_at,
+            &mut worker.lost_at,
+        ]);
+        if let Some(attested) = &mut worker.attested {
             fix.fields([&mut attested.accepted_at, &mut attested.expires_at]);
         }
-        fix.fields(it.challenge.as_mut().map(|challenge| &mut challenge.expires_at));
-        fix.fields(it.refusal.as_mut().map(|refusal| &mut refusal.at));
-        for hold in [&mut it.quarantine, &mut it.drain, &mut it.failure]
+        fix.fields(
+            worker
+                .challenge
+                .as_mut()
+                .map(|challenge| &mut challenge.expires_at),
+        );
+        fix.fields(worker.refusal.as_mut().map(|refusal| &mut refusal.at));
+        for hold in [&mut worker.quarantine, &mut worker.drain, &mut worker.failure]
             .into_iter()
             .flatten()
         {
@@ -277,23 +316,27 @@ fn workers(txn: &mut Txn<'_>, fix: Correction) {
 }
 
 fn runs(txn: &mut Txn<'_>, fix: Correction) {
-    txn.change_all(&t::RUNS, |it| {
-        fix.fields([&mut it.submitted_at, &mut it.deadline_at, &mut it.ended_at]);
-        for attempt in &mut it.attempts {
+    txn.change_all(&t::RUNS, |run| {
+        fix.fields([&mut run.submitted_at, &mut run.deadline_at, &mut run.ended_at]);
+        for attempt in &mut run.attempts {
             fix.fields([&mut attempt.leased_at, &mut attempt.ended_at]);
         }
     });
-    txn.change_all(&t::LEASES, |it| {
-        fix.fields([&mut it.granted_at, &mut it.accepted_at, &mut it.renewed_at]);
+    txn.change_all(&t::LEASES, |lease| {
         fix.fields([
-            &mut it.deadline_at,
-            &mut it.run_deadline_at,
-            &mut it.ending_at,
-            &mut it.ended_at,
+            &mut lease.granted_at,
+            &mut lease.accepted_at,
+            &mut lease.renewed_at,
         ]);
-        fix.fields(it.cleanup.as_mut().map(|cleanup| &mut cleanup.at));
+        fix.fields([
+            &mut lease.deadline_at,
+            &mut lease.run_deadline_at,
+            &mut lease.ending_at,
+            &mut lease.ended_at,
+        ]);
+        fix.fields(lease.cleanup.as_mut().map(|cleanup| &mut cleanup.at));
     });
-    txn.change_all(&t::LEASE_TOTALS, |it| fix.fields([&mut it.ended_oldest]));
+    txn.change_all(&t::LEASE_TOTALS, |totals| fix.fields([&mut totals.ended_oldest]));
 }
 
 fn approvals(txn: &mut Txn<'_>, fix: Correction) {
@@ -310,16 +353,20 @@ fn approvals(txn: &mut Txn<'_>, fix: Correction) {
             approvals::standing_key(&after),
         );
     }
-    txn.change_all(&t::APPROVALS, |it| {
-        fix.fields([&mut it.requested_at, &mut it.decided_at]);
-        strict.fields([&mut it.expires_at, &mut it.valid_until, &mut it.over_at]);
+    txn.change_all(&t::APPROVALS, |approval| {
+        fix.fields([&mut approval.requested_at, &mut approval.decided_at]);
+        strict.fields([
+            &mut approval.expires_at,
+            &mut approval.valid_until,
+            &mut approval.over_at,
+        ]);
     });
-    txn.change_all(&t::GRANTS, |it| {
-        fix.fields([&mut it.created_at, &mut it.used_at, &mut it.ended_at]);
-        it.expires_at = strict.time(it.expires_at);
+    txn.change_all(&t::GRANTS, |grant| {
+        fix.fields([&mut grant.created_at, &mut grant.used_at, &mut grant.ended_at]);
+        grant.expires_at = strict.time(grant.expires_at);
     });
     for index in &[t::APPROVALS_DUE, t::APPROVALS_ENDED, t::GRANTS_DUE] {
         txn.change_keys(index, 0, &|time| strict.time(time));
     }
-    txn.change_all(&t::APPROVAL_POLICY, |it| fix.fields([&mut it.set_at]));
+    txn.change_all(&t::APPROVAL_POLICY, |policy| fix.fields([&mut policy.set_at]));
 }

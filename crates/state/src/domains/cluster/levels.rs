@@ -7,8 +7,9 @@ use crate::txn::Txn;
 use crate::{Feature, rights, tables};
 
 pub(super) fn raise_level(txn: &mut Txn<'_>, command: &RaiseFeatureLevel) -> Result<Reply, Reject> {
-    let mut born = cluster(txn).ok_or_else(|| Reject::new(Code::NoCluster, []))?;
-    let (before, after) = (born.feature_level, command.level);
+    let mut record = cluster(txn).ok_or_else(|| Reject::new(Code::NoCluster, []))?;
+    let before = record.feature_level;
+    let after = command.level;
     if before == after {
         return Ok(Reply::done());
     }
@@ -16,14 +17,14 @@ pub(super) fn raise_level(txn: &mut Txn<'_>, command: &RaiseFeatureLevel) -> Res
     if next_feature_level(txn).is_none_or(|common| after > common) || after < before {
         return Err(Reject::new(Code::FeatureLevel, [&before, &after]));
     }
-    born.feature_level = after;
+    record.feature_level = after;
     if (before + 1..=after).contains(&Feature::CallerRights.level()) {
-        born.records_tokens_since = txn.now;
+        record.records_tokens_since = txn.now;
     }
-    txn.put(&tables::CLUSTER, (), &born);
+    txn.put(&tables::CLUSTER, (), &record);
     txn.emit(
         "cluster.feature_level",
-        born.cluster_id,
+        record.cluster_id,
         [("from", before.to_string()), ("to", after.to_string())],
     );
     migrate(txn, before, after);

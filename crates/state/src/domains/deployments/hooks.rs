@@ -35,8 +35,8 @@ pub(crate) const EXTRA: Extra = Extra {
     invariants,
     on_restore: super::rules::on_restore,
     on_time_reset: |txn, fix| {
-        txn.change_all(&crate::tables::REVISIONS, |it| {
-            fix.fields([&mut it.created_at, &mut it.completed_at])
+        txn.change_all(&crate::tables::REVISIONS, |revision| {
+            fix.fields([&mut revision.created_at, &mut revision.completed_at])
         });
     },
     on_rollout_end: |_, _| {},
@@ -83,20 +83,20 @@ refusals! {
 
 fn invariants(r: &dyn Read, findings: &mut Findings) {
     let mut expected = Vec::new();
-    for it in all(r) {
-        let name = || crate::invariants::describe(&it);
-        let open = it.rollouts(r);
-        let is_stored = |number| number == 0 || revision(r, &it.name, number).is_some();
-        let is_bounded = revisions(r, &it.name).len() <= limits::REVISIONS as usize + 1;
-        let has_revisions = is_stored(it.latest) && is_stored(it.completed) && is_bounded;
+    for deployment in all(r) {
+        let name = || crate::invariants::describe(&deployment);
+        let open = deployment.rollouts(r);
+        let is_stored = |number| number == 0 || revision(r, &deployment.name, number).is_some();
+        let is_bounded = revisions(r, &deployment.name).len() <= limits::REVISIONS as usize + 1;
+        let has_revisions = is_stored(deployment.latest) && is_stored(deployment.completed) && is_bounded;
         findings.expect("a deployment keeps its revisions", has_revisions, name);
-        let is_held = it.paused.is_empty() || open.iter().all(|it| !it.reason.is_empty());
+        let is_held = deployment.paused.is_empty() || open.iter().all(|rollout| !rollout.reason.is_empty());
         findings.expect("a paused deployment starts nothing", is_held, name);
-        expected.extend(open.iter().map(|it| it.id));
+        expected.extend(open.iter().map(|rollout| rollout.id));
     }
     let open = rollouts::open(r).into_iter();
-    let open = open.filter(|it| it.standing.is_some() && it.state() < State::Stopping);
-    let mut found = Vec::from_iter(open.map(|it| it.id));
+    let open = open.filter(|rollout| rollout.standing.is_some() && rollout.state() < State::Stopping);
+    let mut found = Vec::from_iter(open.map(|rollout| rollout.id));
     found.sort();
     expected.sort();
     findings.equal("only two revisions start targets", "rollouts", found, expected);

@@ -32,7 +32,9 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
         let system = SYSTEMS.get(r, digest).unwrap_or_default();
         let size = list(r, digest).map_or(0, |bytes| bytes.len() as u64);
         findings.equal(COUNTED, "the size", system.size, size);
-        sizes.extend((size > 0).then_some(size));
+        if size > 0 {
+            sizes.push(size);
+        }
         if system.nodes > 0 {
             nodes.insert(digest, system.nodes);
             continue;

@@ -50,7 +50,7 @@ impl Overlap {
     pub(crate) fn check(all: &[Overlap]) -> Result<(), Reject> {
         check::count("the list of rollouts", all.len(), limits::OVERLAPPING)?;
         all.iter()
-            .try_for_each(|it| check::text("the overlap", &it.unless, crate::limits::REASON_MAX))
+            .try_for_each(|overlap| check::text("the overlap", &overlap.unless, crate::limits::REASON_MAX))
     }
 }
 
@@ -63,7 +63,7 @@ pub fn is_ordered(capability: &str) -> bool {
 
 /// Compares the rollout's target on this node with those of the overlapping rollouts, and with single jobs.
 #[must_use]
-pub fn turn(r: &dyn Read, it: &Rollout, overlapping: &[Overlap], device_id: Id) -> Turn {
+pub fn turn(r: &dyn Read, rollout: &Rollout, overlapping: &[Overlap], device_id: Id) -> Turn {
     // Deliberate bug for the fault harness: each rollout starts its targets alone.
     if palyra_fault::planted("rollout-order-ignored") {
         return Turn::Now;
@@ -76,35 +76,39 @@ pub fn turn(r: &dyn Read, it: &Rollout, overlapping: &[Overlap], device_id: Id) 
         let target = store::target(r, other.id, device_id).unwrap_or_default();
         let is_running = target.state() == TargetState::Running;
         let result = || store::output(r, other.id, target.output?);
-        let must_wait = match other.position().cmp(&it.position()) {
+        let must_wait = match other.position().cmp(&rollout.position()) {
             Ordering::Less if other.state() == State::Selecting => true,
             Ordering::Less => target.device_id == device_id && comes_first(r, &other, &target),
             _ if is_running && !overlap.unless.is_empty() => true,
             _ if !is_running && !target.may_have_run => false,
-            _ if result().is_some_and(|it| overlap.is_refuted_by(&it.bytes)) => false,
+            _ if result().is_some_and(|output| overlap.is_refuted_by(&output.bytes)) => false,
             _ => return Turn::Superseded,
         };
         if must_wait {
             turn = Turn::After(format!("the rollout {}", other.name));
         }
     }
-    let is_similar = |job: &Dispatch| {
-        job.rollout.is_none()
-            && match is_ordered(&it.capability) {
-                // Such a job either is older, or will supersede this target when it ends.
-                true => family(&job.capability) == family(&it.capability),
-                false => {
-                    job.capability == it.capability
-                        && job.deliver_by != 0
-                        && job.submitted_at <= it.created_at
-                }
-            }
-    };
-    let may_have_one = is_ordered(&it.capability)
-        || dispatch::load(r, device_id, &it.capability) != dispatch::Load::default();
-    let jobs = may_have_one.then(|| dispatch::open_of_device(r, device_id, None, usize::MAX));
-    let job = jobs.into_iter().flatten().find(is_similar);
-    job.map_or(turn, |job| Turn::After(format!("the job {}", job.id)))
+    let may_have_job = is_ordered(&rollout.capability)
+        || dispatch::load(r, device_id, &rollout.capability) != dispatch::Load::default();
+    if may_have_job {
+        let open_jobs = dispatch::open_of_device(r, device_id, None, usize::MAX);
+        if let Some(job) = open_jobs.iter().find(|job| waits_for_job(rollout, job)) {
+            return Turn::After(format!("the job {}", job.id));
+        }
+    }
+    turn
+}
+
+/// Whether `job` is a single job that must finish before the rollout's target on the same node starts.
+fn waits_for_job(rollout: &Rollout, job: &Dispatch) -> bool {
+    if job.rollout.is_some() {
+        return false;
+    }
+    if is_ordered(&rollout.capability) {
+        // Such a job either is older, or will supersede this target when it ends.
+        return family(&job.capability) == family(&rollout.capability);
+    }
+    job.capability == rollout.capability && job.deliver_by != 0 && job.submitted_at <= rollout.created_at
 }
 
 /// Whether the target of an older rollout must finish first. If the rollout waits for a person, only a job that the
@@ -122,35 +126,40 @@ fn comes_first(r: &dyn Read, older: &Rollout, target: &Target) -> bool {
 
 /// Takes back the job of an older rollout that the node has not got yet, so that it cannot run after a newer change.
 pub(crate) fn withdraw(txn: &mut Txn<'_>, older: &Overlap, device_id: Id) {
-    let running =
-        store::target(txn, older.rollout_id, device_id).filter(|it| it.state() == TargetState::Running);
-    if let Some((target, mut it)) =
-        running.and_then(|target| Some((target, store::rollout(txn, older.rollout_id)?)))
-    {
-        jobs::withdraw(txn, &mut it, &target);
+    let Some(target) = store::target(txn, older.rollout_id, device_id) else {
+        return;
+    };
+    if target.state() != TargetState::Running {
+        return;
+    }
+    if let Some(mut rollout) = store::rollout(txn, older.rollout_id) {
+        jobs::withdraw(txn, &mut rollout, &target);
     }
 }
 
-/// Ends the chance of an older rollout to run on a node that has got a newer change.
+/// Prevents an older rollout from running on a node that has received a newer change.
 fn supersede(txn: &mut Txn<'_>, older: &Overlap, device_id: Id) {
-    let target = store::target(txn, older.rollout_id, device_id);
-    let target = target.filter(|it| !it.is_superseded && it.state() != TargetState::Succeeded);
-    if let Some((target, mut it)) =
-        target.and_then(|target| Some((target, store::rollout(txn, older.rollout_id)?)))
-    {
+    let Some(target) = store::target(txn, older.rollout_id, device_id) else {
+        return;
+    };
+    if target.is_superseded || target.state() == TargetState::Succeeded {
+        return;
+    }
+    if let Some(mut rollout) = store::rollout(txn, older.rollout_id) {
         let now = txn.now;
-        store::change(txn, &mut it, &target, |target| target.supersede(now));
-        save(txn, it);
+        store::change(txn, &mut rollout, &target, |target| target.supersede(now));
+        save(txn, rollout);
     }
 }
 
 /// Supersedes the older rollouts on a node whose target has just started. [`turn`] decides an uncertain overlap later.
-pub(super) fn on_start(txn: &mut Txn<'_>, it: &Rollout, overlapping: &[Overlap], device_id: Id) {
+pub(super) fn on_start(txn: &mut Txn<'_>, rollout: &Rollout, overlapping: &[Overlap], device_id: Id) {
     for overlap in overlapping
         .iter()
         .filter(|_| !palyra_fault::planted("rollout-order-ignored"))
     {
-        if store::rollout(txn, overlap.rollout_id).is_some_and(|other| other.position() < it.position()) {
+        if store::rollout(txn, overlap.rollout_id).is_some_and(|other| other.position() < rollout.position())
+        {
             withdraw(txn, overlap, device_id);
             if overlap.unless.is_empty() {
                 supersede(txn, overlap, device_id);
@@ -161,9 +170,12 @@ pub(super) fn on_start(txn: &mut Txn<'_>, it: &Rollout, overlapping: &[Overlap],
 
 /// Supersedes the rollouts that would undo a single job, if that has succeeded or its result is unknown.
 pub(crate) fn on_single_job_end(txn: &mut Txn<'_>, job: &Dispatch, report: Option<&Complete>) {
-    let has_changed = report.map_or(job.attempt > 0, |it| it.outcome() == Outcome::Succeeded);
-    for older in job.supersedes.iter().filter(|_| has_changed) {
-        if !report.is_some_and(|it| older.is_refuted_by(&it.result)) {
+    let has_changed = report.map_or(job.attempt > 0, |report| report.outcome() == Outcome::Succeeded);
+    if !has_changed {
+        return;
+    }
+    for older in &job.supersedes {
+        if !report.is_some_and(|report| older.is_refuted_by(&report.result)) {
             supersede(txn, older, job.device_id);
         }
     }

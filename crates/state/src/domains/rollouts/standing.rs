@@ -1,7 +1,7 @@
 //! The rollouts of deployments. Such a rollout follows its selector, has no time limit, and does not finish by itself.
 //!
 //! It *completes* when it has passed its waves. It then has neither waves nor a threshold, and serves the nodes that
-//! come later. The leader sends [`Repair`] for a node that lacks the revision although its turn is over.
+//! come later. The leader sends [`Repair`] for a node that lacks the revision although its target has ended.
 
 use super::progress::{self, save};
 use super::{Rollout, Start, State, Target, TargetState, limits, presence, rules, store};
@@ -48,7 +48,7 @@ pub struct Repair {
     pub findings: Vec<Finding>,
 }
 
-/// What the leader has found out about a target whose turn is over.
+/// The leader's finding about a target that has ended.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Finding {
     /// The target's device id.
@@ -82,7 +82,7 @@ impl Rollout {
     /// Whether this is a deployment's rollout that has passed its waves.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.standing.as_ref().is_some_and(|it| it.is_complete)
+        self.standing.as_ref().is_some_and(|link| link.is_complete)
     }
 
     /// Whether this is a complete revision that has failed nowhere. It counts as succeeded when the next one replaces
@@ -106,7 +106,7 @@ impl Rollout {
     pub(super) fn may_complete(&self) -> bool {
         let counts = self.counts;
         let has_waves_left = (self.wave as usize) < self.pace.waves.len();
-        self.standing.as_ref().is_some_and(|it| !it.is_complete)
+        self.standing.as_ref().is_some_and(|link| !link.is_complete)
             && self.state() == State::Running
             && counts.pending == counts.offline
             && (counts.failures() == 0 || counts.proved > 0)
@@ -118,9 +118,9 @@ impl Rollout {
 pub(super) fn complete(txn: &mut Txn<'_>, rollout: &mut Rollout) {
     rollout.pace.waves.clear();
     rollout.pace.max_failures = None;
-    if let Some(of) = &mut rollout.standing {
-        of.is_complete = true;
-        crate::deployments::on_complete(txn, of, rollout.id);
+    if let Some(link) = &mut rollout.standing {
+        link.is_complete = true;
+        crate::deployments::on_complete(txn, link, rollout.id);
     }
 }
 
@@ -129,12 +129,12 @@ pub(crate) fn start_standing(
     txn: &mut Txn<'_>,
     start: &Start,
     owner: Principal,
-    of: RevisionLink,
+    link: RevisionLink,
     pause: &str,
 ) -> Result<(), Reject> {
     let is_taken = store::by_name(txn, &start.name).is_some_and(|rollout| rollout.state().is_open());
     let started = rules::start(txn, start, owner, |rollout| {
-        rollout.standing = Some(Box::new(of));
+        rollout.standing = Some(Box::new(link));
         rollout.until_at = NEVER;
         pause.clone_into(&mut rollout.reason);
         if is_taken {
@@ -178,8 +178,8 @@ pub(crate) fn resume_standing(txn: &mut Txn<'_>, id: Id, reason: &str) -> Result
 /// Gives every node its tries again. Before the rollout is complete, its failed targets go first.
 pub(crate) fn retry_standing(txn: &mut Txn<'_>, id: Id, reason: &str) -> Result<Reply, Reject> {
     rules::change(txn, id, reason, |txn, rollout, reason| {
-        if let Some(of) = &mut rollout.standing {
-            of.retries += 1;
+        if let Some(link) = &mut rollout.standing {
+            link.retries += 1;
         }
         if rollout.is_complete() || rollout.counts.retriable == 0 {
             txn.emit("rollout.advanced", rollout.id, []);
@@ -206,7 +206,7 @@ pub(super) fn repair(txn: &mut Txn<'_>, command: &Repair) -> Result<Reply, Rejec
     let now = txn.now;
     let stuck = rollout.counts.stuck;
     let is_running = rollout.state() == State::Running && rollout.sweep.is_none();
-    let Some(of) = rollout.standing.clone().filter(|_| is_running) else {
+    let Some(link) = rollout.standing.clone().filter(|_| is_running) else {
         return Ok(Reply::Counted(Counted { count }));
     };
     for finding in &command.findings {
@@ -233,8 +233,8 @@ pub(super) fn repair(txn: &mut Txn<'_>, command: &Repair) -> Result<Reply, Rejec
             let node = (target.device_id, target.name.as_str());
             txn.emit_for_device(
                 action,
-                &of.deployment,
-                [("revision", of.revision.to_string())],
+                &link.deployment,
+                [("revision", link.revision.to_string())],
                 node,
             );
             count += 1;
@@ -244,7 +244,7 @@ pub(super) fn repair(txn: &mut Txn<'_>, command: &Repair) -> Result<Reply, Rejec
         txn.emit("rollout.advanced", rollout.id, []);
         if rollout.counts.stuck > stuck {
             let detail = [
-                ("deployment", of.deployment),
+                ("deployment", link.deployment),
                 ("nodes", rollout.counts.stuck.to_string()),
             ];
             txn.emit("rollout.stuck", rollout.id, detail);

@@ -24,7 +24,9 @@ pub(crate) const EXTRA: Extra = Extra {
     unjournaled: &[],
     invariants,
     on_restore: |_, _| {},
-    on_time_reset: |txn, fix| txn.change_all(&crate::tables::TEAMS, |it| fix.fields([&mut it.created_at])),
+    on_time_reset: |txn, fix| {
+        txn.change_all(&crate::tables::TEAMS, |team| fix.fields([&mut team.created_at]))
+    },
     on_rollout_end: |_, _| {},
     on_operator_removed: |_, _| {},
 };
@@ -69,25 +71,27 @@ fn invariants(r: &dyn Read, findings: &mut Findings) {
     indexed.retain(|id| DEVICES.has(r, *id) || BANS.has(r, *id));
     indexed.sort();
     findings.equal("a device is indexed by its team", "the index", indexed, members);
-    for it in access::operators(r) {
-        let teams: Option<&Teams> = it.restriction.as_ref().and_then(|it| it.teams.as_ref());
-        let is_valid = it.restriction.is_none() || (it.role() < Role::Admin && unknown(r, teams).is_empty());
+    for operator in access::operators(r) {
+        let restriction = operator.restriction.as_ref();
+        let teams: Option<&Teams> = restriction.and_then(|restriction| restriction.teams.as_ref());
+        let is_valid =
+            operator.restriction.is_none() || (operator.role() < Role::Admin && unknown(r, teams).is_empty());
         findings.expect("an admin is never limited", is_valid, || {
-            crate::invariants::describe(&it)
+            crate::invariants::describe(&operator)
         });
     }
-    for it in rollouts::open(r).iter().filter(|it| it.teams.is_some()) {
+    for rollout in rollouts::open(r).iter().filter(|rollout| rollout.teams.is_some()) {
         let is_outside = |target: &rollouts::Target| {
             let job = target.dispatch_id.and_then(|id| crate::dispatch::dispatch(r, id));
             target.state() == TargetState::Running
-                && job.is_some_and(|it| it.cancel.is_none())
-                && !reaches(r, it.teams.as_ref(), target.device_id)
+                && job.is_some_and(|job| job.cancel.is_none())
+                && !reaches(r, rollout.teams.as_ref(), target.device_id)
         };
-        let is_within = !rollouts::targets(r, it.id, None, usize::MAX)
+        let is_within = !rollouts::targets(r, rollout.id, None, usize::MAX)
             .iter()
             .any(is_outside);
         findings.expect("a rollout runs only within its teams", is_within, || {
-            it.name.clone()
+            rollout.name.clone()
         });
     }
 }

@@ -85,26 +85,26 @@ const RULES: &[(Rule, &[u8])] = &[
 type OfValue = fn(&dyn Read, &[u8], &[u8]) -> Option<Teams>;
 
 const BY_VALUE: [(u8, OfValue); 7] = [
-    (t::ROLLOUT_NAMES.tag, |r, _, it| {
-        stamp(r, &t::ROLLOUTS, t::ROLLOUT_NAMES.decode(it))
+    (t::ROLLOUT_NAMES.tag, |r, _, value| {
+        stamp(r, &t::ROLLOUTS, t::ROLLOUT_NAMES.decode(value))
     }),
-    (t::ENROLMENT_KEYS.tag, |_, _, it| {
-        Teams::of([t::ENROLMENT_KEYS.decode(it).team])
+    (t::ENROLMENT_KEYS.tag, |_, _, value| {
+        Teams::of([t::ENROLMENT_KEYS.decode(value).team])
     }),
-    (t::PAIRINGS.tag, |r, _, it| {
-        records::of_request(r, &t::PAIRINGS.decode(it))
+    (t::PAIRINGS.tag, |r, _, value| {
+        records::of_request(r, &t::PAIRINGS.decode(value))
     }),
-    (t::PAIRINGS_PENDING.tag, |r, _, it| {
-        records::request(r, t::PAIRINGS_PENDING.decode(it).pairing_id)
+    (t::PAIRINGS_PENDING.tag, |r, _, value| {
+        records::request(r, t::PAIRINGS_PENDING.decode(value).pairing_id)
     }),
-    (t::CONNECTIONS.tag, |_, _, it| {
-        Teams::of([t::CONNECTIONS.decode(it).team])
+    (t::CONNECTIONS.tag, |_, _, value| {
+        Teams::of([t::CONNECTIONS.decode(value).team])
     }),
-    (t::SECRETS.tag, |_, _, it| {
-        Teams::of([&t::SECRETS.decode(it).service()?.team])
+    (t::SECRETS.tag, |_, _, value| {
+        Teams::of([&t::SECRETS.decode(value).service()?.team])
     }),
-    (t::JOB_FILES.tag, |r, key, it| {
-        match t::JOB_FILES.decode(it).rollout_id {
+    (t::JOB_FILES.tag, |r, key, value| {
+        match t::JOB_FILES.decode(value).rollout_id {
             Some(id) => stamp(r, &t::ROLLOUTS, id),
             None => records::job(r, Id::from_slice(key)?),
         }
@@ -113,13 +113,11 @@ const BY_VALUE: [(u8, OfValue); 7] = [
 
 fn rule_of(key: &[u8]) -> Option<Rule> {
     let tag = key.first()?;
-    let listed = RULES.iter().find(|(_, tags)| tags.contains(tag)).map(|it| it.0);
-    listed.or_else(|| {
-        (0..)
-            .zip(BY_VALUE)
-            .find(|it| it.1.0 == *tag)
-            .map(|it| Rule::Value(it.0))
-    })
+    if let Some((rule, _)) = RULES.iter().find(|(_, tags)| tags.contains(tag)) {
+        return Some(*rule);
+    }
+    let (index, _) = (0..).zip(BY_VALUE).find(|(_, (table, _))| table == tag)?;
+    Some(Rule::Value(index))
 }
 
 /// Counts these devices and their nodes.
@@ -127,14 +125,20 @@ fn rule_of(key: &[u8]) -> Option<Rule> {
 pub fn node_totals(r: &dyn Read, ids: impl IntoIterator<Item = Id>) -> nodes::Totals {
     let mut sums = nodes::Totals::default();
     for id in ids {
-        let status = nodes::node(r, id).map(|it| it.status());
-        let is_removed = status.is_none() && !t::DEVICES.has(r, id);
-        sums.nodes += u64::from(status.is_some());
-        sums.online += u64::from(status == Some(NodeStatus::Online));
-        sums.suspect += u64::from(status == Some(NodeStatus::Suspect));
-        sums.gone += u64::from(status == Some(NodeStatus::Gone));
-        sums.devices += u64::from(!is_removed);
-        sums.bans += u64::from(is_removed);
+        let status = nodes::node(r, id).map(|node| node.status());
+        if status.is_none() && !t::DEVICES.has(r, id) {
+            sums.bans += 1;
+            continue;
+        }
+        sums.devices += 1;
+        let Some(status) = status else { continue };
+        sums.nodes += 1;
+        match status {
+            NodeStatus::Online => sums.online += 1,
+            NodeStatus::Suspect => sums.suspect += 1,
+            NodeStatus::Gone => sums.gone += 1,
+            NodeStatus::Offline => {}
+        }
     }
     sums
 }
@@ -158,13 +162,10 @@ impl<R: Read> Lens<R> {
 
     /// The ids of the teams' devices.
     pub fn members(&self) -> &BTreeSet<Id> {
-        let all = || {
-            self.teams
-                .names()
-                .iter()
-                .flat_map(|team| devices(&self.whole, team))
-        };
-        self.members.get_or_init(|| all().collect())
+        self.members.get_or_init(|| {
+            let names = self.teams.names().iter();
+            names.flat_map(|team| devices(&self.whole, team)).collect()
+        })
     }
 
     fn has_device(&self, id: Id) -> bool {
@@ -175,7 +176,8 @@ impl<R: Read> Lens<R> {
     }
 
     fn shows(&self, rule: Rule, key: &[u8], value: &[u8]) -> bool {
-        let (r, key): (&dyn Read, _) = (&self.whole, &key[1..]);
+        let r: &dyn Read = &self.whole;
+        let key = &key[1..];
         let first = || Some(Id::from_bytes(*key.first_chunk()?));
         let last = || Some(Id::from_bytes(*key.last_chunk()?));
         let name = || String::from_utf8_lossy(key.split(|byte| *byte == 0).next().unwrap_or_default());
@@ -191,7 +193,7 @@ impl<R: Read> Lens<R> {
             Rule::Approval => last().and_then(|id| stamp(r, &t::APPROVALS, id)),
             Rule::Bundle => return crate::bundles::is_visible(r, Some(&self.teams), &name()),
             Rule::Deployment => stamp(r, &t::DEPLOYMENTS, &*name()),
-            Rule::Stamped => Stamped::decode(value).ok().and_then(|it| it.teams),
+            Rule::Stamped => Stamped::decode(value).ok().and_then(|stamped| stamped.teams),
             Rule::Value(at) => BY_VALUE[usize::from(at)].1(r, key, value),
         };
         self.teams.covers(teams.as_ref())
@@ -203,8 +205,12 @@ impl<R: Read> Lens<R> {
         if tag == t::NODE_TOTALS.tag {
             node_totals(&self.whole, self.members().iter().copied()).encode_to_vec()
         } else if tag == t::DISPATCH_TOTALS.tag {
-            let open = dispatch::State::ALL.into_iter().filter(|it| !it.is_terminal());
-            let open = open.map(|it| count(&t::DISPATCHES_BY_STATE, it as u32)).sum();
+            let open = dispatch::State::ALL
+                .into_iter()
+                .filter(|state| !state.is_terminal());
+            let open = open
+                .map(|state| count(&t::DISPATCHES_BY_STATE, state as u32))
+                .sum();
             (dispatch::Totals {
                 open,
                 ..Default::default()
@@ -225,7 +231,7 @@ impl<R: Read> Lens<R> {
     }
 
     fn walk(&self, from: &[u8], to: &[u8], is_reverse: bool, visit: &mut Visit<'_>) {
-        let Some(rule) = rule_of(from).filter(|it| *it != Rule::Totals) else {
+        let Some(rule) = rule_of(from).filter(|rule| *rule != Rule::Totals) else {
             return;
         };
         if rule == Rule::Device {
@@ -233,13 +239,14 @@ impl<R: Read> Lens<R> {
         } else if rule == Rule::DeviceLast {
             self.members();
         }
-        let mut shown = |key: &[u8], value: &[u8]| match key[0] == from[0] && self.shows(rule, key, value) {
-            true => visit(key, value),
-            false => ControlFlow::Continue(()),
-        };
+        let mut visit_shown =
+            |key: &[u8], value: &[u8]| match key[0] == from[0] && self.shows(rule, key, value) {
+                true => visit(key, value),
+                false => ControlFlow::Continue(()),
+            };
         match is_reverse {
-            true => self.whole.scan_rev(from, to, &mut shown),
-            false => self.whole.scan(from, to, &mut shown),
+            true => self.whole.scan_rev(from, to, &mut visit_shown),
+            false => self.whole.scan(from, to, &mut visit_shown),
         }
     }
 
@@ -251,14 +258,18 @@ impl<R: Read> Lens<R> {
             bytes.iter_mut().zip(given).for_each(|(own, byte)| *own = *byte);
             Id::from_bytes(bytes)
         };
-        let (first, last) = (bound(from, 0), bound(to, u8::MAX));
+        let first = bound(from, 0);
+        let last = bound(to, u8::MAX);
         let mut ids = self.members().range(first..=last.max(first));
         let read = |id: &Id| {
             let key = [&from[..1], &id.to_bytes()].concat();
-            let value = (from..to).contains(&key.as_slice()).then(|| self.whole.get(&key));
-            value
-                .flatten()
-                .map_or(ControlFlow::Continue(()), |value| visit(&key, &value))
+            if !(from..to).contains(&key.as_slice()) {
+                return ControlFlow::Continue(());
+            }
+            match self.whole.get(&key) {
+                Some(value) => visit(&key, &value),
+                None => ControlFlow::Continue(()),
+            }
         };
         let _ = match is_reverse {
             true => ids.rev().try_for_each(read),

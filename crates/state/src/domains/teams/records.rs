@@ -38,8 +38,8 @@ pub(crate) fn device(r: &dyn Read, id: Id) -> Option<Teams> {
 /// The teams of these devices, if each has one.
 pub(crate) fn devices(r: &dyn Read, ids: &[Id]) -> Option<Teams> {
     let names = Vec::from_iter(ids.iter().map(|id| of_device(r, *id)));
-    let is_complete = names.iter().all(|it| !it.is_empty());
-    Teams::of(names).filter(|it| is_complete && it.check().is_ok())
+    let is_complete = names.iter().all(|name| !name.is_empty());
+    Teams::of(names).filter(|teams| is_complete && teams.check().is_ok())
 }
 
 /// A single job stays with the team that its device had, so that a later team does not read it.
@@ -58,8 +58,8 @@ pub(super) fn key(r: &dyn Read, id: Id) -> Option<Teams> {
     Teams::of([pairing::key(r, id)?.team])
 }
 
-pub(crate) fn of_request(r: &dyn Read, it: &Request) -> Option<Teams> {
-    key(r, it.key_id()?)
+pub(crate) fn of_request(r: &dyn Read, request: &Request) -> Option<Teams> {
+    key(r, request.key_id()?)
 }
 
 pub(super) fn request(r: &dyn Read, id: Id) -> Option<Teams> {
@@ -132,5 +132,5 @@ pub(crate) fn is_removal(action: &str) -> bool {
 /// Whether a reader with this limit may see a journal row.
 #[must_use]
 pub fn may_see_row(limit: Option<&Teams>, row: &Row) -> bool {
-    limit.is_none_or(|it| row.detail(DETAIL).split(',').all(|team| it.has(team)))
+    limit.is_none_or(|limit| row.detail(DETAIL).split(',').all(|team| limit.has(team)))
 }

@@ -48,9 +48,13 @@ pub(crate) fn introduce(txn: &mut Txn<'_>, teams: Option<&Teams>) -> Result<(), 
 }
 
 /// Checks the restriction of an operator or token with this role. It may name only teams that the actor has.
-pub(crate) fn check_restriction(txn: &Txn<'_>, role: Role, it: Option<&Restriction>) -> Result<(), Reject> {
-    let teams = it.and_then(|it| it.teams.as_ref());
-    if it.is_some() && role == Role::Admin {
+pub(crate) fn check_restriction(
+    txn: &Txn<'_>,
+    role: Role,
+    restriction: Option<&Restriction>,
+) -> Result<(), Reject> {
+    let teams = restriction.and_then(|restriction| restriction.teams.as_ref());
+    if restriction.is_some() && role == Role::Admin {
         return Err(Reject::new(Code::AdminRestricted, []));
     }
     match limit_of(txn, txn.actor).filter(|_| teams.is_some()) {
@@ -101,7 +105,7 @@ pub(crate) fn restrict(
     if operator.restriction == after {
         return Ok(Reply::done());
     }
-    let teams = after.as_ref().and_then(|it| it.teams.clone());
+    let teams = after.as_ref().and_then(|restriction| restriction.teams.clone());
     introduce(txn, teams.as_ref())?;
     let [limit, work_only] = Restriction::details(after.as_ref());
     let [(_, before), _] = Restriction::details(operator.restriction.as_ref());
@@ -116,8 +120,11 @@ pub(crate) fn restrict(
     ];
     txn.emit("access.restricted", name, detail);
     let has_no_team = |token: &access::Token| {
-        let own = token.restriction.as_ref().and_then(|it| it.teams.as_ref());
-        Teams::both(teams.clone(), own).is_some_and(|it| it.names().is_empty())
+        let own = token
+            .restriction
+            .as_ref()
+            .and_then(|restriction| restriction.teams.as_ref());
+        Teams::both(teams.clone(), own).is_some_and(|common| common.names().is_empty())
     };
     access::revoke_tokens(txn, name, "its operator has lost its teams", has_no_team);
     Ok(stop_work_beyond(txn, name))
@@ -147,7 +154,8 @@ pub(crate) fn forget_device(txn: &mut Txn<'_>, id: Id) {
 
 fn assign(txn: &mut Txn<'_>, command: &Assign) -> Result<Reply, Reject> {
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
-    let (id, team) = (command.device_id, command.team.as_str());
+    let id = command.device_id;
+    let team = command.team.as_str();
     introduce(txn, Teams::of([team]).as_ref())?;
     let device = identity::device(txn, id).ok_or_else(|| Reject::new(Code::NoSuchDevice, [&id]))?;
     if of_device(txn, id) == team {

@@ -157,8 +157,8 @@ pub fn may_hold(
     bundle: &str,
     machine: &Recipient,
 ) -> Option<Secret> {
-    let allows = |it: &ServiceScope| it.bundle == bundle && it.reaches(machine);
-    secret(r, name).filter(|it| it.serial == serial && it.service().is_some_and(allows))
+    let allows = |scope: &ServiceScope| scope.bundle == bundle && scope.reaches(machine);
+    secret(r, name).filter(|secret| secret.serial == serial && secret.service().is_some_and(allows))
 }
 
 /// The secrets that reach a machine as it is `before`, and not `after`.
@@ -184,9 +184,9 @@ pub(crate) fn secrets_lost(r: &dyn Read, before: &Recipient, after: &Recipient) 
 
 /// The name of a secret with this key in the index that could reach a machine of this team.
 fn first_for(r: &dyn Read, key: &str, team: &str) -> Option<String> {
-    let is_for_team =
-        |name: &String| secret(r, name).is_some_and(|it| it.service().is_some_and(|it| it.is_for_team(team)));
-    names(r, key, limits::SECRETS).find(is_for_team)
+    names(r, key, limits::SECRETS).find(|name| {
+        secret(r, name).is_some_and(|secret| secret.service().is_some_and(|scope| scope.is_for_team(team)))
+    })
 }
 
 /// One of these labels that a secret for a machine of this team is bound to, as `NAME=VALUE`, and that secret's name.
@@ -200,8 +200,9 @@ pub fn guarded(r: &dyn Read, labels: &Labels, team: &str) -> Option<(String, Str
 
 /// A secret's name for a refusal, unless the actor's teams do not have that secret.
 fn shown(txn: &Txn<'_>, name: String) -> String {
-    let team = secret(txn, &name).and_then(|it| Some(it.service()?.team.clone()));
-    let (limit, of) = (teams::limit_of(txn, txn.actor), teams::Teams::of(team));
+    let team = secret(txn, &name).and_then(|secret| Some(secret.service()?.team.clone()));
+    let limit = teams::limit_of(txn, txn.actor);
+    let of = teams::Teams::of(team);
     teams::shown(limit.as_ref(), of.as_ref(), name)
 }
 
@@ -230,13 +231,14 @@ pub(crate) fn check_renaming(txn: &Txn<'_>) -> Result<(), Reject> {
 pub(super) fn check_distinct(r: &dyn Read, new: &Secret) -> Result<(), Reject> {
     let Some(own) = new.service() else { return Ok(()) };
     teams::check_known(r, teams::Teams::of([&own.team]).as_ref())?;
-    let differs = |(name, value): (&String, &String)| own.labels.get(name).is_some_and(|it| it != value);
-    let overlaps = |it: &ServiceScope| {
-        let shares_team = it.is_for_team(&own.team) || own.team.is_empty();
-        it.credential == own.credential && shares_team && !it.labels.iter().any(differs)
+    let differs =
+        |(name, value): (&String, &String)| own.labels.get(name).is_some_and(|own_value| own_value != value);
+    let overlaps = |scope: &ServiceScope| {
+        let shares_team = scope.is_for_team(&own.team) || own.team.is_empty();
+        scope.credential == own.credential && shares_team && !scope.labels.iter().any(differs)
     };
     let mut others = secrets_of_bundle(r, &own.bundle).into_iter();
-    match others.find(|it| it.service().is_some_and(overlaps)) {
+    match others.find(|other| other.service().is_some_and(overlaps)) {
         Some(other) => Err(Reject::new(
             Code::SecretsShareMachines,
             [&other.name, &own.credential, &own.bundle],

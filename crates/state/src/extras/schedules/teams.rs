@@ -24,13 +24,17 @@ pub(super) fn of_spec(txn: &Txn<'_>, spec: &Spec, before: Option<&Teams>) -> Opt
         return start.selection.teams.clone();
     }
     let of_device = records::device(txn, device_of(spec)?);
-    of_device.filter(|it| Some(it) == before || teams::limit_of(txn, txn.actor).is_some())
+    of_device.filter(|teams| Some(teams) == before || teams::limit_of(txn, txn.actor).is_some())
 }
 
 /// The teams that somebody needs to start the schedule's work: its own, and the present one of its device.
-pub(crate) fn teams_needed(r: &dyn Read, it: Schedule) -> Option<Teams> {
-    let (own, device) = (it.teams?, device_of(&it.spec));
-    let of_device = device.map_or(Some(own.clone()), |id| records::device(r, id))?;
+pub(crate) fn teams_needed(r: &dyn Read, schedule: Schedule) -> Option<Teams> {
+    let own = schedule.teams?;
+    let device = device_of(&schedule.spec);
+    let of_device = match device {
+        Some(id) => records::device(r, id)?,
+        None => own.clone(),
+    };
     Teams::of([own.names(), of_device.names()].concat())
 }
 
@@ -39,8 +43,10 @@ pub(crate) fn of_teams_on(r: &dyn Read, device_id: Id) -> Vec<String> {
     let mut found = Vec::new();
     SCHEDULES.visit(r, (), None, &mut |_, value| {
         if SCHEDULES.parts::<Stamped>().decode(value).teams.is_some() {
-            let it = SCHEDULES.decode(value);
-            found.extend((device_of(&it.spec) == Some(device_id)).then_some(it.name));
+            let schedule = SCHEDULES.decode(value);
+            if device_of(&schedule.spec) == Some(device_id) {
+                found.push(schedule.name);
+            }
         }
         std::ops::ControlFlow::Continue(())
     });
@@ -50,26 +56,26 @@ pub(crate) fn of_teams_on(r: &dyn Read, device_id: Id) -> Vec<String> {
 /// Checks a command of a caller with the teams `own`; `None` if it is not for such callers.
 pub(crate) fn judge(r: &dyn Read, own: &Teams, action: &Action) -> Option<Result<(), Reject>> {
     let stamp = |name: &str| records::stamp(r, &SCHEDULES, name);
-    let known = |name: &str| absent_or(own, stamp(name), Code::NoSuchSchedule, &check::quoted(name));
+    let check_visible = |name: &str| absent_or(own, stamp(name), Code::NoSuchSchedule, &check::quoted(name));
     let may_start = |name: &str| {
-        known(name)?;
-        let device = schedule(r, name).and_then(|it| device_of(&it.spec));
+        check_visible(name)?;
+        let device = schedule(r, name).and_then(|schedule| device_of(&schedule.spec));
         device.map_or(Ok(()), |id| teams::check_device(r, Some(own), id))
     };
     Some(match action {
-        Action::Set(it) if SCHEDULES.has(r, it.name.as_str()) && known(&it.name).is_err() => {
-            Err(Reject::new(Code::NameOutsideTeams, [&it.name]))
+        Action::Set(set) if SCHEDULES.has(r, set.name.as_str()) && check_visible(&set.name).is_err() => {
+            Err(Reject::new(Code::NameOutsideTeams, [&set.name]))
         }
-        Action::Set(it) if it.spec.task.is_some() => return None,
-        Action::Set(it) => match (&it.spec.target, &it.spec.rollout) {
+        Action::Set(set) if set.spec.task.is_some() => return None,
+        Action::Set(set) => match (&set.spec.target, &set.spec.rollout) {
             (None, Some(start)) => teams::check_record(own, start.selection.teams.as_ref(), "a rollout"),
-            _ => teams::check_device(r, Some(own), device_of(&it.spec)?),
+            _ => teams::check_device(r, Some(own), device_of(&set.spec)?),
         },
-        Action::Pause(it) => known(&it.name),
-        Action::Remove(it) => known(&it.name),
-        Action::Resume(it) => may_start(&it.name),
-        Action::Trigger(it) => may_start(&it.name),
-        Action::Backfill(it) => may_start(&it.name),
+        Action::Pause(pause) => check_visible(&pause.name),
+        Action::Remove(remove) => check_visible(&remove.name),
+        Action::Resume(resume) => may_start(&resume.name),
+        Action::Trigger(trigger) => may_start(&trigger.name),
+        Action::Backfill(backfill) => may_start(&backfill.name),
         Action::Fire(_) => return None,
     })
 }
