@@ -9,7 +9,7 @@ use crate::base::selector::name_of;
 /// Parses a list of teams, whose entries may be lists with commas. An entry without a name is refused, because an
 /// empty variable in a script must not end a limit.
 pub(crate) fn parse(typed: &[String]) -> Result<Option<Teams>, Error> {
-    let names = Vec::from_iter(typed.iter().flat_map(|it| it.split(',')).map(name_of));
+    let names = Vec::from_iter(typed.iter().flat_map(|entry| entry.split(',')).map(name_of));
     if names.iter().any(String::is_empty) {
         return Err(Error::invalid(
             "teams",
@@ -35,13 +35,13 @@ pub(crate) fn restriction(teams: &[String], work_only: bool) -> Result<Option<Re
 }
 
 pub(crate) fn names(teams: Option<&Teams>) -> Vec<String> {
-    teams.map(|it| it.names().to_vec()).unwrap_or_default()
+    teams.map(|teams| teams.names().to_vec()).unwrap_or_default()
 }
 
 /// The teams of a restriction, and whether it allows only work.
-pub(crate) fn parts(it: Option<&Restriction>) -> (Vec<String>, bool) {
-    (
-        names(it.and_then(|it| it.teams.as_ref())),
-        it.is_some_and(|it| it.work_only),
-    )
+pub(crate) fn parts(restriction: Option<&Restriction>) -> (Vec<String>, bool) {
+    match restriction {
+        Some(restriction) => (names(restriction.teams.as_ref()), restriction.work_only),
+        None => (Vec::new(), false),
+    }
 }

@@ -124,7 +124,10 @@ fn of_right(inquiry: &Inquiry<'_>, right: Right, object: Option<&str>) -> wire::
     let about = |name: &str| inquiry.about_right(right, Some(name), is_for_teams);
     let first = limited_to.first().copied();
     limited_to.retain(|name| !matches!(about(name), Answer::Refused(_)));
-    if let Some(name) = first.filter(|_| object.is_none() && limited_to.is_empty()) {
+    if let Some(name) = first
+        && object.is_none()
+        && limited_to.is_empty()
+    {
         answer = about(name);
     }
     wire::RightDecision {

@@ -64,7 +64,8 @@ impl Arrivals {
     /// Books the next free moment, and returns the time until then. If the schedule is full, nodes are spread over its
     /// second half.
     pub(crate) fn book(&self) -> Duration {
-        let (now, mut booked) = (platform::now(), self.booked.lock());
+        let now = platform::now();
+        let mut booked = self.booked.lock();
         let wait = booked.0.saturating_duration_since(now);
         if wait < LONGEST {
             booked.0 = now + wait + self.step;
@@ -79,7 +80,7 @@ impl Arrivals {
         self.booked.lock().0.saturating_duration_since(platform::now()) > BACKLOG
     }
 
-    /// Records that a node was deferred because of a limit. Returns whether that is news.
+    /// Records that a node was deferred because of a limit. Returns false if the replica counted as full already.
     pub(crate) fn found_full(&self) -> bool {
         let last = self.full_at.lock().replace(platform::now());
         last.is_none_or(|at| at.elapsed() >= FULL_FOR)
@@ -97,7 +98,8 @@ impl Arrivals {
 
     /// Takes the leader's count of all sessions, and whether any replica has a backlog. A return ends after `quiet`.
     pub(crate) fn observe(&self, sessions: u64, has_backlog: bool, quiet: Duration) {
-        let (now, mut returning) = (platform::now(), self.returning.lock());
+        let now = platform::now();
+        let mut returning = self.returning.lock();
         let peak = returning.peak.unwrap_or(sessions);
         let has_fallen = sessions + DIP < peak;
         returning.peak = Some(if has_fallen { sessions } else { sessions.max(peak) });
@@ -110,7 +112,8 @@ impl Arrivals {
             None => now,
         };
         returning.span = Some((first, now));
-        if now <= first + if has_grown { LONGEST_GROWTH } else { LONGEST_WAIT } {
+        let longest = if has_grown { LONGEST_GROWTH } else { LONGEST_WAIT };
+        if now <= first + longest {
             returning.held_at = Some(now);
         }
     }
@@ -147,7 +150,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn returning_fleet_delays_the_verdict_for_a_bounded_time() {
-        let (arrivals, start) = (Arrivals::new(&Limits::default()), platform::now());
+        let arrivals = Arrivals::new(&Limits::default());
+        let start = platform::now();
         let pass = async |sessions, has_backlog| {
             advance(Duration::from_secs(1)).await;
             arrivals.observe(sessions, has_backlog, QUIET);

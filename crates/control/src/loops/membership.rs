@@ -326,8 +326,8 @@ impl Control {
     /// Whether a replica has announced the cluster's feature level. One of an older release stores the log, but exits
     /// when it applies the level. With a vote, it could take the quorum with it.
     fn supports_level(&self, record: &Record) -> bool {
-        let born = cluster::cluster(&self.replica().view());
-        born.is_some_and(|born| record.understands() >= born.feature_level)
+        let stored = cluster::cluster(&self.replica().view());
+        stored.is_some_and(|stored| record.understands() >= stored.feature_level)
     }
 
     /// Commits a replica's status if it differs. Returns whether it did.

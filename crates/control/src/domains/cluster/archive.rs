@@ -38,9 +38,10 @@ const FAILING: &str = "E1405";
 
 /// The schedule, unless the cluster is held and so does not run it.
 fn running_schedule(state: &dyn Read) -> Option<Schedule> {
-    backup::backups(state)
-        .schedule
-        .filter(|_| backup::hold(state).is_none())
+    if backup::hold(state).is_some() {
+        return None;
+    }
+    backup::backups(state).schedule
 }
 
 /// The schedule, if it is running and archives the log.
@@ -252,7 +253,9 @@ impl Control {
             let copies = archive.blobs.lock().clone();
             status.blobs = self.replica().look(|state| blobs::totals(state).blobs);
             status.blobs_copied = copies.copied.min(status.blobs);
-            if let Some(cause) = copies.failure.filter(|_| status.problem.is_empty()) {
+            if let Some(cause) = copies.failure
+                && status.problem.is_empty()
+            {
                 status.problem = format!("blobs are not copied: {cause}");
             }
         }
@@ -261,11 +264,10 @@ impl Control {
 }
 
 fn log_status(progress: &Progress, applied: u64) -> wire::ArchiveStatus {
-    let is_behind = progress.stored < applied;
-    let lag = progress
-        .caught_up_at
-        .filter(|_| is_behind)
-        .map_or(Duration::ZERO, |at| at.elapsed());
+    let lag = match progress.caught_up_at {
+        Some(at) if progress.stored < applied => at.elapsed(),
+        _ => Duration::ZERO,
+    };
     let problem = if let Some(cause) = &progress.failure {
         format!("the log is not being archived: {cause}")
     } else if lag > LAG_LIMIT {

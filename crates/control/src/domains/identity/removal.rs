@@ -297,7 +297,10 @@ fn check_author(
 }
 
 fn rollout_of(view: &dyn Read, record: &StoppedRecord) -> Option<Rollout> {
-    let id = Id::parse(&record.id).filter(|_| record.kind() == Kind::Rollout)?;
+    if record.kind() != Kind::Rollout {
+        return None;
+    }
+    let id = Id::parse(&record.id)?;
     rollouts::rollout(view, id)
 }
 
@@ -319,7 +322,10 @@ fn pause_warning(view: &dyn Read, record: &StoppedRecord) -> Option<String> {
 
 /// Warns of the versions of bundles that somebody has pushed since a time. Removing that person does not remove them.
 fn pushed_since(view: &dyn Read, name: &str, since: u64) -> Option<String> {
-    let names = bundles::names(view).into_iter().filter(|_| since != 0);
+    if since == 0 {
+        return None;
+    }
+    let names = bundles::names(view).into_iter();
     let versions = names.flat_map(|bundle| bundles::versions(view, &bundle));
     let recent = versions.filter(|version| version.pushed_by == name && version.pushed_at >= since);
     let labels = Vec::from_iter(recent.map(|version| version.content.label()));

@@ -11,6 +11,13 @@ use crate::base::limits::ENFORCE_WAIT;
 use crate::base::teams::parse;
 use crate::control::Control;
 
+/// Whether the operator is limited to teams, and `team` is one of them.
+fn is_limited_to(operator: &Operator, team: &str) -> bool {
+    let restriction = operator.restriction.as_ref();
+    let teams = restriction.and_then(|restriction| restriction.teams.as_ref());
+    teams.is_some_and(|teams| teams.has(team))
+}
+
 impl Control {
     /// Those of the teams that do not exist yet, and that a command of an admin would create.
     pub(crate) async fn new_teams(&self, named: Option<&Teams>) -> Result<Vec<String>, Error> {
@@ -26,7 +33,8 @@ impl Control {
         caller: &Caller,
         request: wire::SetOperatorRequest,
     ) -> Result<wire::SetOperatorResponse, Error> {
-        let (request_id, name) = (self.request_id(&request.request_id)?, request.name.trim());
+        let request_id = self.request_id(&request.request_id)?;
+        let name = request.name.trim();
         let command = Restrict {
             operator: name.to_owned(),
             teams: parse(&request.teams)?,
@@ -67,18 +75,15 @@ impl Control {
     ) -> Result<wire::ListTeamsResponse, Error> {
         let (view, read) = self.read(request.read).await?;
         let list = move || {
-            let mut people = access::operators(&view);
-            people.retain(|it| it.status() == OperatorStatus::Active);
+            let mut operators = access::operators(&view);
+            operators.retain(|operator| operator.status() == OperatorStatus::Active);
             let info = |team: Team| {
                 let sums = teams::node_totals(&view.whole(), teams::devices(&view, &team.name));
-                let has_it = |it: &&Operator| {
-                    it.restriction
-                        .iter()
-                        .flat_map(|it| &it.teams)
-                        .any(|it| it.has(&team.name))
-                };
+                let members = operators
+                    .iter()
+                    .filter(|operator| is_limited_to(operator, &team.name));
                 wire::TeamInfo {
-                    operators: people.iter().filter(has_it).map(|it| it.name.clone()).collect(),
+                    operators: members.map(|operator| operator.name.clone()).collect(),
                     name: team.name,
                     devices: sums.devices,
                     online: sums.online,

@@ -101,7 +101,9 @@ fn describe(view: &dyn Read, operator: Operator) -> Expiring {
     if !automation.is_empty() {
         let more = automation.len().saturating_sub(NAMED);
         automation.truncate(NAMED);
-        automation.extend((more > 0).then(|| format!("{more} more")));
+        if more > 0 {
+            automation.push(format!("{more} more"));
+        }
         consequence = format!(", which stops: {}", automation.join(", "));
         next += &format!("; to keep those: palyra operator transfer {name} --to NAME");
     }

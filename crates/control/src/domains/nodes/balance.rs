@@ -66,13 +66,13 @@ fn other_than(counts: &Counts, failed: u64) -> Option<u64> {
 }
 
 /// Whether a replica has come or gone, or has lost most of its sessions, as in a restart too quick to be missed.
-fn is_upheaval(before: &Counts, now: &Counts) -> bool {
+fn is_disrupted(before: &Counts, now: &Counts) -> bool {
     let has_fallen = |(old, new): (&u64, &u64)| *old > new * 2 + 1;
     !before.keys().eq(now.keys()) || before.values().zip(now.values()).any(has_fallen)
 }
 
 /// Returns the target of each offer that replica `own` should make in this round.
-fn plan(mut counts: Counts, own: u64, slack: u64, most: u64) -> Vec<u64> {
+fn plan(mut counts: Counts, own: u64, slack: u64, max_offers: u64) -> Vec<u64> {
     let (mean, tolerance) = band(&counts, slack);
     // Aim well inside the band, so that ordinary comings and goings do not leave it again.
     if excess(&counts, mean, tolerance / 2) == 0 {
@@ -80,7 +80,7 @@ fn plan(mut counts: Counts, own: u64, slack: u64, most: u64) -> Vec<u64> {
     }
     // Only half of the surplus, because the counts do not show the moves that are under way.
     let surplus = counts.get(&own).map_or(0, |count| count.saturating_sub(mean + 1));
-    let offers = 0..surplus.div_ceil(2).min(most);
+    let offers = 0..surplus.div_ceil(2).min(max_offers);
     offers.filter_map(|_| fill(&mut counts, own)).collect()
 }
 
@@ -97,10 +97,12 @@ impl Control {
         let Some(calm) = self.timings().balance_after else {
             return;
         };
-        let (mut before, mut calm_since) = (Counts::new(), platform::now());
+        let mut before = Counts::new();
+        let mut calm_since = platform::now();
         while self.pause(ROUND.min(calm)).await {
             let counts = self.session_counts();
-            let has_changed = is_upheaval(&std::mem::replace(&mut before, counts.clone()), &counts);
+            let has_changed = is_disrupted(&before, &counts);
+            before.clone_from(&counts);
             if has_changed {
                 self.forget_failed_offers();
             }
@@ -108,11 +110,9 @@ impl Control {
                 calm_since = platform::now();
             }
             if calm_since.elapsed() >= calm && !self.is_draining() {
-                let (slack, most) = (
-                    self.limits().balance_slack,
-                    self.limits().connect_rate / RATE_SHARE,
-                );
-                let targets = plan(counts.clone(), self.replica_id(), slack, most.max(1).into());
+                let slack = self.limits().balance_slack;
+                let max_offers = self.limits().connect_rate / RATE_SHARE;
+                let targets = plan(counts.clone(), self.replica_id(), slack, max_offers.max(1).into());
                 self.offer_moves(targets, &counts);
             }
         }
@@ -121,7 +121,8 @@ impl Control {
     fn forget_failed_offers(&self) {
         for entry in self.registry().all() {
             let mut moves = entry.moves.lock();
-            (moves.ask_at, moves.pause) = (moves.ask_at.map(|_| platform::now()), Duration::ZERO);
+            moves.ask_at = moves.ask_at.map(|_| platform::now());
+            moves.pause = Duration::ZERO;
         }
     }
 
@@ -144,7 +145,8 @@ impl Control {
                     to = other_than(counts, to).unwrap_or(to);
                 }
                 moves.pause = (moves.pause * 2).clamp(ASK_AGAIN.0, ASK_AGAIN.1);
-                (moves.ask_at, moves.to) = (Some(now + moves.pause), to);
+                moves.ask_at = Some(now + moves.pause);
+                moves.to = to;
             }
             self.answer(&entry, Waiting::Move(to));
         }
@@ -157,22 +159,19 @@ impl Control {
             return self.send_away(entry, End::Reconnecting);
         }
         let counts = self.session_counts();
-        let helps = |(own, other): (&u64, &u64)| *own > other + 1;
+        let helps = match (counts.get(&self.replica_id()), counts.get(&to)) {
+            (Some(own), Some(other)) => *own > other + 1,
+            _ => false,
+        };
         let was_offered = entry.moves.lock().to == to;
-        if was_offered
-            && !entry.has_worked_within(AFTER_JOB)
-            && counts
-                .get(&self.replica_id())
-                .zip(counts.get(&to))
-                .is_some_and(helps)
-        {
+        if was_offered && !entry.has_worked_within(AFTER_JOB) && helps {
             self.registry().moved.fetch_add(1, Relaxed);
             self.send_away(entry, End::Moved);
         }
     }
 
-    /// Asks the other replicas for their sessions, before this one sends its nodes to them. What the leader last said
-    /// would not do: in a rolling restart, one of them has only just started.
+    /// Asks the other replicas for their session counts, before this one sends its nodes to them. The leader's last
+    /// counts may be out of date: in a rolling restart, one of the replicas has only just started.
     pub(crate) async fn find_refuges(&self) {
         let ask = async |id: u64| {
             let asked = self.call_peer(id, Call::Status(AskStatus {}), REFUGE_TIMEOUT);
@@ -182,8 +181,8 @@ impl Control {
             }
         };
         let members = cluster::replicas(&self.replica().view()).into_iter();
-        let others = members.filter(|it| it.serves_clients() && it.id != self.replica_id());
-        let counts = join_all(others.map(|it| ask(it.id))).await;
+        let others = members.filter(|replica| replica.serves_clients() && replica.id != self.replica_id());
+        let counts = join_all(others.map(|replica| ask(replica.id))).await;
         *self.registry().refuges.lock() = counts.into_iter().flatten().collect();
     }
 
@@ -203,10 +202,10 @@ impl Control {
     fn session_counts(&self) -> Counts {
         let view = self.replica().view();
         let members = cluster::replicas(&view).into_iter();
-        let voters = members.filter(|it| it.status() == cluster::ReplicaStatus::Voter);
-        let present = voters.filter(|it| self.unheard_by_leader(it.id) < SILENT);
+        let voters = members.filter(|replica| replica.status() == cluster::ReplicaStatus::Voter);
+        let present = voters.filter(|replica| self.unheard_by_leader(replica.id) < SILENT);
         present
-            .map(|it| (it.id, nodes::session_count(&view, it.id)))
+            .map(|replica| (replica.id, nodes::session_count(&view, replica.id)))
             .collect()
     }
 }
@@ -263,8 +262,8 @@ mod tests {
     #[test]
     fn quick_restart_is_noticed_and_unreachable_replica_does_not_hide_the_next() {
         let counts = |each: &[u64]| Counts::from_iter((1..).zip(each.iter().copied()));
-        let upheaval = |now: &[u64]| is_upheaval(&counts(&[12, 12, 12]), &counts(now));
-        assert!(upheaval(&[2, 17, 17]) && upheaval(&[12, 12]) && !upheaval(&[10, 12, 14]));
+        let disrupted = |now: &[u64]| is_disrupted(&counts(&[12, 12, 12]), &counts(now));
+        assert!(disrupted(&[2, 17, 17]) && disrupted(&[12, 12]) && !disrupted(&[10, 12, 14]));
         assert_eq!(other_than(&counts(&[22, 3, 23, 0]), 4), Some(2));
         assert_eq!(other_than(&counts(&[24, 24, 0]), 3), None);
     }

@@ -29,7 +29,8 @@ impl Control {
             listener.or(is_busy.then_some(Cause::Busy))?
         };
         if cause == Cause::Full && self.arrivals().found_full() {
-            let (sessions, limit) = (self.registry().count(), self.limits().sessions);
+            let sessions = self.registry().count();
+            let limit = self.limits().sessions;
             tracing::warn!(
                 code = "E1535",
                 sessions,
@@ -50,7 +51,8 @@ impl Control {
     /// Returns how many nodes this replica has (shaken hands with, deferred, moved for balance) since it started.
     #[must_use]
     pub fn arrival_counts(&self) -> (u64, u64, u64) {
-        let (arrivals, moved) = (self.arrivals(), self.registry().moved.load(Relaxed));
+        let arrivals = self.arrivals();
+        let moved = self.registry().moved.load(Relaxed);
         (
             arrivals.handshakes.load(Relaxed),
             arrivals.deferred.load(Relaxed),
@@ -63,13 +65,15 @@ impl Control {
     pub(crate) fn observe_arrivals(&self, since: Instant, steady: Instant, is_any_late: bool) {
         let view = self.replica().view();
         let replicas = cluster::replicas(&view).into_iter();
-        let sessions = replicas.map(|it| nodes::session_count(&view, it.id)).sum();
-        let patience = self.timings().replica_lost_after;
+        let sessions = replicas
+            .map(|replica| nodes::session_count(&view, replica.id))
+            .sum();
+        let lost_after = self.timings().replica_lost_after;
         // Replicas that stopped may have told a crowd to wait, and no running replica knows for how long.
         let crowd = self.limits().connect_rate as usize;
         let is_crowd_late = || nodes::due(&view, self.now_ms(&view), crowd).len() >= crowd;
         let has_backlog = self.arrivals().keeps_waiting()
-            || self.liveness().has_backlog(since, patience)
+            || self.liveness().has_backlog(since, lost_after)
             || (is_any_late && steady.elapsed() < LONGEST && is_crowd_late());
         self.arrivals()
             .observe(sessions, has_backlog, self.timings().suspect_for);

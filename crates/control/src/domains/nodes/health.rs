@@ -37,7 +37,12 @@ impl<'a> Fleet<'a> {
         Fleet {
             view,
             silences: silences
-                .map(|it| (Matcher::new(&it.scope.selector, it.teams.as_ref()), it))
+                .map(|silence| {
+                    (
+                        Matcher::new(&silence.scope.selector, silence.teams.as_ref()),
+                        silence,
+                    )
+                })
                 .collect(),
         }
     }
@@ -47,11 +52,11 @@ impl<'a> Fleet<'a> {
         let Some(node) = trusted_name(self.view, id) else {
             return Vec::new();
         };
-        let stale = nodes::node(self.view, id).is_none_or(|it| it.status() != NodeStatus::Online);
+        let stale = nodes::node(self.view, id).is_none_or(|stored| stored.status() != NodeStatus::Online);
         let info = |(check, state, cause): (&str, Health, &str)| {
-            let covering = self.silences.iter().filter(|(nodes, it)| {
-                it.scope.check == check
-                    && it.scope.device_id.is_none_or(|only| only == id)
+            let covering = self.silences.iter().filter(|(nodes, silence)| {
+                silence.scope.check == check
+                    && silence.scope.device_id.is_none_or(|only| only == id)
                     && nodes.matches(self.view, id)
             });
             wire::CheckInfo {
@@ -61,7 +66,7 @@ impl<'a> Fleet<'a> {
                 state: state.as_str().to_owned(),
                 cause: cause.to_owned(),
                 stale,
-                silenced_until_ms: covering.map(|(_, it)| it.until).max().unwrap_or(0),
+                silenced_until_ms: covering.map(|(_, silence)| silence.until).max().unwrap_or(0),
             }
         };
         nodes::reported_facts(self.view, id).checks().map(info).collect()
@@ -70,41 +75,63 @@ impl<'a> Fleet<'a> {
     /// The checks that need attention: those that fail on an online node, and are not silenced.
     pub(crate) fn failing(&self, id: Id) -> Vec<wire::CheckInfo> {
         let mut checks = self.checks(id);
-        checks.retain(|it| !is_ok(it) && !it.stale && it.silenced_until_ms == 0);
+        checks.retain(|check| !is_ok(check) && !check.stale && check.silenced_until_ms == 0);
         checks
     }
 
     /// Groups the failing checks of these nodes by name and state. An empty `check` selects all names.
     fn groups(&self, ids: impl Iterator<Item = Id>, check: &str, label: &str) -> Vec<wire::CheckGroup> {
-        let mut all = BTreeMap::<_, (wire::CheckGroup, BTreeMap<_, _>)>::new();
+        let mut tallies = BTreeMap::<_, Tally>::new();
         for id in ids {
             let value = nodes::labels(self.view, id).remove(label).unwrap_or_default();
-            for it in self
-                .failing(id)
-                .into_iter()
-                .filter(|it| ["", &it.check].contains(&check))
-            {
-                let (group, causes) = all
-                    .entry((Health::parse(&it.state), it.check.clone()))
-                    .or_default();
-                *group.nodes.entry(value.clone()).or_default() += 1;
-                causes.entry(it.cause.clone()).or_insert((0, it)).0 += 1;
+            for failing in self.failing(id) {
+                if !check.is_empty() && failing.check != check {
+                    continue;
+                }
+                let key = (Health::parse(&failing.state), failing.check.clone());
+                tallies.entry(key).or_default().add(value.clone(), failing);
             }
         }
-        let mut all = Vec::from_iter(all);
-        all.sort_by_key(|((state, _), (group, _))| Reverse((*state, group.nodes.values().sum::<u32>())));
-        let complete =
-            |(_, (group, causes)): (_, (wire::CheckGroup, BTreeMap<String, (u32, _)>))| wire::CheckGroup {
-                causes: u32::try_from(causes.len()).unwrap_or(u32::MAX),
-                example: causes.into_values().max_by_key(|it| it.0).map(|it| it.1),
-                ..group
-            };
-        all.into_iter().take(GROUPS).map(complete).collect()
+        let mut tallies = Vec::from_iter(tallies);
+        tallies.sort_by_key(|((state, _), tally)| Reverse((*state, tally.group.nodes.values().sum::<u32>())));
+        tallies
+            .into_iter()
+            .take(GROUPS)
+            .map(|(_, tally)| tally.into_group())
+            .collect()
     }
 }
 
-pub(crate) fn is_ok(it: &wire::CheckInfo) -> bool {
-    it.state == Health::Ok.as_str()
+/// The failing checks that have one name and state.
+#[derive(Default)]
+struct Tally {
+    group: wire::CheckGroup,
+    /// For each cause, the number of checks that have it, and the first of them.
+    causes: BTreeMap<String, (u32, wire::CheckInfo)>,
+}
+
+impl Tally {
+    /// Counts a check of a node that has this value of the grouping label.
+    fn add(&mut self, label_value: String, check: wire::CheckInfo) {
+        *self.group.nodes.entry(label_value).or_default() += 1;
+        let (count, _) = self.causes.entry(check.cause.clone()).or_insert((0, check));
+        *count += 1;
+    }
+
+    /// Returns the group, with a check of the most frequent cause as its example.
+    fn into_group(self) -> wire::CheckGroup {
+        let causes = u32::try_from(self.causes.len()).unwrap_or(u32::MAX);
+        let most_frequent = self.causes.into_values().max_by_key(|(count, _)| *count);
+        wire::CheckGroup {
+            causes,
+            example: most_frequent.map(|(_, check)| check),
+            ..self.group
+        }
+    }
+}
+
+pub(crate) fn is_ok(check: &wire::CheckInfo) -> bool {
+    check.state == Health::Ok.as_str()
 }
 
 fn failure_info(view: &dyn Read, failure: failures::Failure) -> wire::FailureInfo {
@@ -161,10 +188,8 @@ impl Control {
             caller,
             &selector_with(&request.selector, Selector::parse_any_name)?,
         )?;
-        let (after, limit) = (
-            page_start(request.page.as_ref())?,
-            page_size(request.page.as_ref()),
-        );
+        let after = page_start(request.page.as_ref())?;
+        let limit = page_size(request.page.as_ref());
         let (view, read) = self.read(request.read).await?;
         let now = self.now_ms(&view);
         let list = move || {
@@ -179,7 +204,8 @@ impl Control {
                 None if request.all => tables::FACTS.ids(&view, (), after, limit + 1),
                 None => health::unhealthy(&view, after, limit + 1),
             };
-            let (fleet, matcher) = (Fleet::at(&view, now), Matcher::new(&scope.selector, None));
+            let fleet = Fleet::at(&view, now);
+            let matcher = Matcher::new(&scope.selector, None);
             if !label.is_empty() {
                 let ids = ids.into_iter().filter(|id| matcher.matches(&view, *id));
                 return Ok(wire::ListChecksResponse {
@@ -188,10 +214,11 @@ impl Control {
                     ..Default::default()
                 });
             }
-            let is_wanted = |it: &wire::CheckInfo| {
-                (request.all || !is_ok(it)) && ["", &it.check].contains(&&*scope.check)
+            let is_wanted = |check: &wire::CheckInfo| {
+                (request.all || !is_ok(check)) && (scope.check.is_empty() || check.check == scope.check)
             };
-            let (mut checks, mut page) = (Vec::new(), PageInfo::default());
+            let mut checks = Vec::new();
+            let mut page = PageInfo::default();
             for (at, id) in ids.iter().enumerate() {
                 if at == limit || checks.len() >= PAGE_ROWS {
                     page.next = ids[at - 1].to_string();
@@ -236,19 +263,23 @@ impl Control {
         request: wire::ListSilencesRequest,
     ) -> Result<wire::ListSilencesResponse, Error> {
         let (view, read) = self.read(request.read).await?;
-        let info = |it: SilenceRecord| wire::SilenceInfo {
-            teams: crate::base::teams::names(it.teams.as_ref()),
-            check: it.scope.check,
-            node: it
+        let info = |silence: SilenceRecord| wire::SilenceInfo {
+            teams: crate::base::teams::names(silence.teams.as_ref()),
+            check: silence.scope.check,
+            node: silence
                 .scope
                 .device_id
                 .map(|id| selector::name_or_id(&view, id))
                 .unwrap_or_default(),
-            device_id: it.scope.device_id.map(|id| id.to_string()).unwrap_or_default(),
-            selector: it.scope.selector,
-            until_ms: it.until,
-            by: it.by,
-            reason: it.reason,
+            device_id: silence
+                .scope
+                .device_id
+                .map(|id| id.to_string())
+                .unwrap_or_default(),
+            selector: silence.scope.selector,
+            until_ms: silence.until,
+            by: silence.by,
+            reason: silence.reason,
         };
         let silences = health::silences(&view, self.now_ms(&view))
             .into_iter()
@@ -269,12 +300,8 @@ impl Control {
         let request_id = self.request_id(&request.request_id)?;
         let (view, _) = self.read(None).await?;
         let scope = scope_of(&view, &request.check, &request.node, &request.selector)?;
-        if [scope.device_id.is_some(), !scope.selector.is_empty(), request.all]
-            .iter()
-            .filter(|it| **it)
-            .count()
-            != 1
-        {
+        let ways = [scope.device_id.is_some(), !scope.selector.is_empty(), request.all];
+        if ways.iter().filter(|is_given| **is_given).count() != 1 {
             return Err(Error::invalid(
                 "selector",
                 "the nodes must be given in one way",
@@ -324,14 +351,20 @@ fn warnings(view: &dyn Read, scope: &Scope) -> Result<Vec<String>, Error> {
     if !scope.selector.is_empty() {
         selection::check(view, &scope.selector, TRY_SELECTOR)?;
     }
-    let (matcher, name) = (Matcher::new(&scope.selector, None), &scope.check);
-    let has_check =
-        |id| matcher.matches(view, id) && nodes::reported_facts(view, id).checks().any(|it| it.0 == name);
+    let matcher = Matcher::new(&scope.selector, None);
+    let name = &scope.check;
+    let has_check = |id| {
+        matcher.matches(view, id)
+            && nodes::reported_facts(view, id)
+                .checks()
+                .any(|(check, ..)| check == name)
+    };
     let mut all = selection::selector_warnings(view, &scope.selector);
-    if !scope
-        .device_id
-        .map_or_else(|| selection::fleet(view, None).any(has_check), has_check)
-    {
+    let is_reported = match scope.device_id {
+        Some(id) => has_check(id),
+        None => selection::fleet(view, None).any(has_check),
+    };
+    if !is_reported {
         all.push(format!(
             "no selected node has the check {name} now; see `palyra node health --all`"
         ));

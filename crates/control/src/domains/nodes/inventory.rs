@@ -263,7 +263,9 @@ fn list_page(
             let is_filtered = matches!(survey.wanted, Wanted::Named { .. });
             if is_filtered && machine.packages.is_empty() && machine.unknown.is_empty() {
                 response.others += 1;
-                response.others_away += u32::from(machine.offline_since_ms != 0);
+                if machine.offline_since_ms != 0 {
+                    response.others_away += 1;
+                }
             } else {
                 packages += machine.packages.len();
                 response.machines.push(machine);

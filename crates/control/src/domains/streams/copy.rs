@@ -40,23 +40,23 @@ impl Copier<'_> {
     ) -> &'static str {
         let (from_operator, to_operator) = tokio::io::split(operator);
         let (from_node, to_node) = tokio::io::split(node);
-        let patience = watch::Sender::new(None);
+        let idle_limit = watch::Sender::new(None);
         let up = async {
             self.copy(
                 (from_operator, "operator_lost"),
                 (to_node, "node_lost"),
                 (sent, &self.totals.bytes_to_nodes),
-                &patience,
+                &idle_limit,
             )
             .await?;
-            patience.send_replace(self.half_closed);
+            idle_limit.send_replace(self.half_closed);
             Ok(())
         };
         let down = self.copy(
             (from_node, "node_lost"),
             (to_operator, "operator_lost"),
             (received, &self.totals.bytes_from_nodes),
-            &patience,
+            &idle_limit,
         );
         tokio::try_join!(up, down).err().unwrap_or("closed")
     }
@@ -67,15 +67,16 @@ impl Copier<'_> {
         (mut from, read_failed): (ReadHalf<Box<dyn Pipe>>, &'static str),
         (mut to, write_failed): (WriteHalf<Box<dyn Pipe>>, &'static str),
         (count, total): (&mut u64, &AtomicU64),
-        patience: &watch::Sender<Option<Duration>>,
+        idle_limit: &watch::Sender<Option<Duration>>,
     ) -> Result<(), &'static str> {
-        let (mut buffer, mut patience) = (vec![0; STREAM_BUFFER], patience.subscribe());
+        let mut buffer = vec![0; STREAM_BUFFER];
+        let mut idle_limit = idle_limit.subscribe();
         loop {
             let mut read = ReadBuf::new(&mut buffer);
             let is_open = tokio::select! {
                 biased;
                 is_open = fill(&mut from, &mut read) => is_open,
-                () = exhausted(&mut patience) => return Err("half_closed"),
+                () = idle_timeout(&mut idle_limit) => return Err("half_closed"),
             };
             if !(self.is_fresh)() {
                 return Err("stale");
@@ -97,8 +98,12 @@ impl Copier<'_> {
 }
 
 /// Waits until there is a time limit, and then for that long.
-async fn exhausted(patience: &mut watch::Receiver<Option<Duration>>) {
-    let limit = patience.wait_for(Option::is_some).await.ok().and_then(|it| *it);
+async fn idle_timeout(idle_limit: &mut watch::Receiver<Option<Duration>>) {
+    let limit = idle_limit
+        .wait_for(Option::is_some)
+        .await
+        .ok()
+        .and_then(|limit| *limit);
     match limit {
         Some(limit) => platform::sleep(limit).await,
         None => pending().await,
@@ -130,7 +135,8 @@ mod tests {
     #[tokio::test]
     async fn copy_ends_if_the_replica_is_stale_or_a_half_closed_stream_is_silent() {
         for (is_fresh, expected) in [(false, ("stale", [0, 0])), (true, ("half_closed", [3, 0]))] {
-            let ((mut operator, near), (_node, far)) = (tokio::io::duplex(8), tokio::io::duplex(8));
+            let (mut operator, near) = tokio::io::duplex(8);
+            let (_node, far) = tokio::io::duplex(8);
             operator.write_all(b"GET").await.unwrap();
             operator.shutdown().await.unwrap();
             let copier = Copier {

@@ -27,7 +27,7 @@ use crate::domains::work::rollouts::selection;
 /// Finds a device that is not revoked. A name that two such devices share is refused, even if only one is online.
 pub(super) fn trusted(state: &dyn Read, typed: &str) -> Result<Id, Error> {
     let id = selector::host(state, typed.trim())?;
-    match identity::device(state, id).map(|it| it.status()) {
+    match identity::device(state, id).map(|device| device.status()) {
         Some(identity::DeviceStatus::Trusted) => Ok(id),
         Some(_) => Err(Error::bad_value(
             "node",
@@ -52,7 +52,8 @@ pub(super) fn check_connected(state: &dyn Read, device_id: Id) -> Result<(), Err
 }
 
 pub(super) fn resolve(state: &dyn Read, caller: &Caller, port: &NodePort) -> Result<Route, Error> {
-    let (device_id, name) = (trusted(state, &port.node)?, port.name.trim().to_lowercase());
+    let device_id = trusted(state, &port.node)?;
+    let name = port.name.trim().to_lowercase();
     let node = device_name(state, device_id);
     if !names::is_port(&name) {
         let next =
@@ -91,7 +92,7 @@ fn requested(view: &dyn Read, request: &RequestAccessRequest, ports: &[String]) 
         };
         ids.extend(
             selection::selected(view, &matching)
-                .map(|it| it.0)
+                .map(|(id, _)| id)
                 .take(limits::ACCESS_NODES + 1),
         );
     }
@@ -115,7 +116,11 @@ fn requested(view: &dyn Read, request: &RequestAccessRequest, ports: &[String]) 
 fn check_listed(view: &dyn Read, ids: &[Id], ports: &[String]) -> Result<Vec<String>, Error> {
     let mut warnings = Vec::new();
     for port in ports {
-        let lacks = |id: &&Id| nodes::reported_facts(view, **id).ports().all(|it| it != port);
+        let lacks = |id: &&Id| {
+            nodes::reported_facts(view, **id)
+                .ports()
+                .all(|listed| listed != port)
+        };
         match (ids.iter().find(lacks), ids.iter().filter(lacks).count()) {
             (None, _) => {}
             (_, count) if count == ids.len() => {
@@ -143,7 +148,8 @@ impl Control {
         request: RequestAccessRequest,
     ) -> Result<RequestAccessResponse, Error> {
         // The approval has the request's id, so that a retry returns the same approval.
-        let (id, actor) = (self.request_id(&request.request_id)?, caller.actor());
+        let id = self.request_id(&request.request_id)?;
+        let actor = caller.actor();
         self.barrier().await?;
         let prepared = self.evaluate(move |view, evaluator| {
             let ports = port_names(&request.ports.join(","));

@@ -17,9 +17,11 @@ use crate::control::Control;
 /// How long a call waits for the connections that it has ended. It is shorter than a client's timeout for one attempt.
 const CLOSING_WAIT: Duration = Duration::from_secs(3);
 
-fn info(view: &dyn Read, it: Connection, now: u64) -> wire::ConnectionInfo {
-    let state = it.reason_to_close(view, now).map_or("open", |_| "closing");
-    let stream = it.opened.stream;
+fn info(view: &dyn Read, connection: Connection, now: u64) -> wire::ConnectionInfo {
+    let state = connection
+        .reason_to_close(view, now)
+        .map_or("open", |_| "closing");
+    let stream = connection.opened.stream;
     wire::ConnectionInfo {
         id: stream.id.to_string(),
         node: selector::device_name(view, stream.device_id),
@@ -27,12 +29,12 @@ fn info(view: &dyn Read, it: Connection, now: u64) -> wire::ConnectionInfo {
         port: stream.port,
         unit: stream.unit,
         run_id: stream.run_id.map(|id| id.to_string()).unwrap_or_default(),
-        owner: it.owner.to_string(),
-        source: it.opened.source,
-        replica: cluster::replica(view, it.opened.replica_id)
+        owner: connection.owner.to_string(),
+        source: connection.opened.source,
+        replica: cluster::replica(view, connection.opened.replica_id)
             .unwrap_or_default()
             .name,
-        opened_at_ms: it.at,
+        opened_at_ms: connection.at,
         state: state.to_owned(),
     }
 }
@@ -45,25 +47,23 @@ impl Control {
         request: wire::ListConnectionsRequest,
     ) -> Result<wire::ListConnectionsResponse, Error> {
         let (view, read) = self.read(request.read).await?;
-        let (node, port) = (
-            selector::node_if_named(&view, &request.node)?,
-            request.port.trim().to_lowercase(),
-        );
-        let id = (!request.id.is_empty())
-            .then(|| selector::connection(&view, &request.id))
-            .transpose()?;
+        let node = selector::node_if_named(&view, &request.node)?;
+        let port = request.port.trim().to_lowercase();
+        let id = if request.id.is_empty() {
+            None
+        } else {
+            Some(selector::connection(&view, &request.id)?)
+        };
         let mut all = ports::connections(&view, page_start(request.page.as_ref())?, usize::MAX);
-        all.retain(|it| {
-            let it = &it.opened.stream;
-            node.is_none_or(|id| id == it.device_id)
-                && id.is_none_or(|id| id == it.id)
-                && ["", &it.port].contains(&&*port)
+        all.retain(|connection| {
+            let stream = &connection.opened.stream;
+            node.is_none_or(|id| id == stream.device_id)
+                && id.is_none_or(|id| id == stream.id)
+                && (port.is_empty() || stream.port == port)
         });
-        let (limit, now, mut page) = (
-            page_size(request.page.as_ref()),
-            self.now_ms(&view),
-            PageInfo::default(),
-        );
+        let limit = page_size(request.page.as_ref());
+        let now = self.now_ms(&view);
+        let mut page = PageInfo::default();
         if all.len() > limit {
             page.next = all[limit - 1].opened.stream.id.to_string();
         }
@@ -71,7 +71,7 @@ impl Control {
             connections: all
                 .into_iter()
                 .take(limit)
-                .map(|it| info(&view, it, now))
+                .map(|connection| info(&view, connection, now))
                 .collect(),
             page: Some(page),
             read: Some(read),
@@ -113,11 +113,11 @@ impl Control {
             .replica()
             .look(|state| ports::connections(state, None, usize::MAX));
         let view = self.replica().view();
-        closing.retain(|it| it.reason_to_close(&view, self.now_ms(&view)).is_some());
+        closing.retain(|connection| connection.reason_to_close(&view, self.now_ms(&view)).is_some());
         drop(view);
-        let is_open = |it: &Connection| {
+        let is_open = |connection: &Connection| {
             self.replica()
-                .look(|state| ports::connection(state, it.opened.stream.id).is_some())
+                .look(|state| ports::connection(state, connection.opened.stream.id).is_some())
         };
         let closed = async { while closing.iter().any(is_open) && applied.changed().await.is_ok() {} };
         let _ = platform::timeout(CLOSING_WAIT, closed).await;
@@ -126,10 +126,8 @@ impl Control {
     /// Records the end of one batch of a replica's connections, except those that this process relays.
     pub(crate) async fn abandon_connections(&self, replica_id: u64) -> Result<(), Error> {
         // Read the records first: a stream is live from before its record is written until after it is deleted.
-        let (mut ids, streams) = (
-            self.replica().look(|state| ports::relayed_by(state, replica_id)),
-            self.streams(),
-        );
+        let mut ids = self.replica().look(|state| ports::relayed_by(state, replica_id));
+        let streams = self.streams();
         ids.retain(|id| !streams.live.lock().contains(id));
         ids.truncate(limits::EXPIRE_BATCH);
         // Deliberate bug for the fault harness: the records stay.

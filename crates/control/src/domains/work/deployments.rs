@@ -125,7 +125,7 @@ fn earlier_spec(view: &dyn Read, deployment: &Deployment, number: u32) -> Result
         deployment.name
     );
     found
-        .map(|it| (it.number, it.spec))
+        .map(|revision| (revision.number, revision.spec))
         .ok_or_else(|| Error::invalid("revision", cause, next))
 }
 
@@ -142,7 +142,7 @@ impl Control {
 
     async fn deployment_change(&self, name: String, written: Written, warnings: Vec<String>) -> Change {
         self.applied(written.receipt).await?;
-        let changed = matches!(written.reply, Reply::Counted(it) if it.count > 0);
+        let changed = matches!(written.reply, Reply::Counted(counted) if counted.count > 0);
         let info = self.in_scene(move |scene| {
             let deployment = deployments::deployment(scene.view, &name)?;
             Some(Plan::of(scene.view, deployment).map(|plan| status::info(scene, &plan)))
@@ -162,7 +162,7 @@ impl Control {
     /// Shows what `command` would do to the nodes, if `set` has its spec. Fails as the command would.
     async fn preview_deployment(&self, caller: &Caller, command: Command, set: Set) -> Change {
         let reply = self.handle().preview(&self.replica().view(), caller, command)?;
-        let changed = matches!(reply, Reply::Counted(it) if it.count > 0);
+        let changed = matches!(reply, Reply::Counted(counted) if counted.count > 0);
         let actor = caller.actor();
         self.in_scene(move |scene| preview_set(scene, &set, &actor, changed))
             .await
@@ -219,7 +219,7 @@ impl Control {
         }
         // The preview may fail only because an earlier attempt of this request took effect.
         let name = set.name.clone();
-        let warnings = preview.map(|it| it.warnings).unwrap_or_default();
+        let warnings = preview.map(|change| change.warnings).unwrap_or_default();
         let written = Box::pin(self.propose_governed(id, caller.actor(), set)).await?;
         self.deployment_change(name, written, warnings).await
     }

@@ -66,14 +66,18 @@ impl Destination {
         {
             add(&mut headers, name, &value)?;
         }
-        let kept = stored.filter(|it| url.is_empty() || *it.url == url);
+        let kept = stored.filter(|stored| url.is_empty() || *stored.url == url);
         let has_others = headers.keys().any(|name| name != ROUTING_KEY);
-        for (name, value) in kept.iter().filter(|_| !removes).flat_map(|it| &it.headers) {
+        for (name, value) in kept
+            .iter()
+            .filter(|_| !removes)
+            .flat_map(|stored| &stored.headers)
+        {
             if !has_others || name == ROUTING_KEY {
                 headers.entry(name.clone()).or_insert_with(|| value.clone());
             }
         }
-        let url = kept.map_or_else(|| url.into(), |it| it.url.clone());
+        let url = kept.map_or_else(|| url.into(), |stored| stored.url.clone());
         if url.is_empty() {
             return Err(Error::invalid(
                 "url",
@@ -81,13 +85,13 @@ impl Destination {
                 "give the URL that the messages are sent to",
             ));
         }
-        let it = Destination { url, headers };
-        if it.to_text().len() > it.url.len() + HEADERS_MAX {
-            return Err(wrong(&format!(
+        let destination = Destination { url, headers };
+        if destination.to_text().len() > destination.url.len() + HEADERS_MAX {
+            return Err(invalid_headers(&format!(
                 "together they have more than {HEADERS_MAX} bytes"
             )));
         }
-        Ok(it)
+        Ok(destination)
     }
 
     /// Refuses headers that cannot take effect with this format or a bucket, and a missing routing key.
@@ -106,9 +110,9 @@ impl Destination {
                 "it needs the format pagerduty",
                 "leave it out",
             )),
-            _ if is_bucket && self.headers.keys().any(|name| !name.starts_with("x-amz-")) => {
-                Err(wrong("a bucket takes only headers that start with x-amz-"))
-            }
+            _ if is_bucket && self.headers.keys().any(|name| !name.starts_with("x-amz-")) => Err(
+                invalid_headers("a bucket takes only headers that start with x-amz-"),
+            ),
             _ => Ok(()),
         }
     }
@@ -130,7 +134,7 @@ impl Destination {
     }
 }
 
-fn wrong(cause: &str) -> Error {
+fn invalid_headers(cause: &str) -> Error {
     Error::invalid(
         "headers",
         cause,
@@ -140,12 +144,12 @@ fn wrong(cause: &str) -> Error {
 
 fn add(headers: &mut BTreeMap<String, Zeroizing<String>>, name: &str, value: &str) -> Result<(), Error> {
     if value.is_empty() || !value.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') {
-        return Err(wrong(&format!(
+        return Err(invalid_headers(&format!(
             "the value of {name} is empty, or is not printable ASCII"
         )));
     }
     match headers.insert(name.to_owned(), value.to_owned().into()) {
-        Some(_) => Err(wrong(&format!("{name} is given twice"))),
+        Some(_) => Err(invalid_headers(&format!("{name} is given twice"))),
         None => Ok(()),
     }
 }
@@ -164,10 +168,11 @@ fn parse_headers(text: &str) -> Result<BTreeMap<String, Zeroizing<String>>, Erro
         .filter(|line| !line.trim().is_empty())
     {
         let header = line.split_once(':').filter(|(name, _)| is_name(name.trim()));
-        let (name, value) = header.ok_or_else(|| wrong("a line does not start with a name and a colon"))?;
+        let (name, value) =
+            header.ok_or_else(|| invalid_headers("a line does not start with a name and a colon"))?;
         let name = name.trim().to_ascii_lowercase();
         if name.starts_with("webhook-") || RESERVED.split(' ').any(|reserved| reserved == name) {
-            return Err(wrong(&format!("the cluster sets {name} itself")));
+            return Err(invalid_headers(&format!("the cluster sets {name} itself")));
         }
         add(&mut headers, &name, value.trim())?;
     }
@@ -189,7 +194,8 @@ fn clean_url(typed: &str) -> Result<&str, Error> {
 /// Whether a password seems to contain a character that ends the host, so that the user would be taken for the host.
 fn has_split_password(url: &str) -> bool {
     let url = Parts::of(url);
-    let (path, port) = (url.tail(), url.server.split_once(':'));
+    let path = url.tail();
+    let port = url.server.split_once(':');
     let port = port.filter(|_| url.user.is_none() && !url.server.contains('['));
     path.contains('@') && port.is_some_and(|(_, port)| port.parse::<u16>().is_err() || path.starts_with('#'))
 }
@@ -213,10 +219,10 @@ mod tests {
             headers: headers.to_owned(),
             ..Default::default()
         };
-        let it = Destination::of(&request, stored.map(Destination::parse).as_ref())
-            .map_err(|it| it.to_string())?;
-        assert!(Destination::parse(&it.to_text()) == it);
-        Ok(it.to_text().to_string())
+        let destination = Destination::of(&request, stored.map(Destination::parse).as_ref())
+            .map_err(|error| error.to_string())?;
+        assert!(Destination::parse(&destination.to_text()) == destination);
+        Ok(destination.to_text().to_string())
     }
 
     #[test]

@@ -9,7 +9,7 @@ struct Finding {
     is_intact: bool,
 }
 
-/// What one leader knows about the store's files.
+/// The results of one leader's checks of the store's files.
 #[derive(Default)]
 pub(super) struct Findings {
     segments: BTreeMap<String, Finding>,

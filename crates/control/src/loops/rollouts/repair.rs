@@ -149,7 +149,7 @@ impl Control {
     }
 }
 
-/// What to record about a target; `None` if nothing changes.
+/// Returns the finding to record about a target; `None` if nothing changes.
 fn finding(need: &Need, target: &Target) -> Option<Finding> {
     let is_due = *need == Need::Requeue;
     let is_stuck = matches!(

@@ -14,11 +14,12 @@ pub(crate) struct Expiring {
     pub(crate) next: String,
 }
 
-/// Returns the end of a CA's certificate, and the last quarter of its lifetime, up to `most`.
-fn validity(der: &[u8], most: u64) -> Option<(u64, u64)> {
+/// Returns when a CA's certificate expires, and how long before that to warn: a quarter of its lifetime, up to
+/// `max_warning_ms`.
+fn validity(der: &[u8], max_warning_ms: u64) -> Option<(u64, u64)> {
     let described = palyra_pki::ca::describe(der).ok()?;
     let lifetime = described.not_after_ms.saturating_sub(described.not_before_ms);
-    Some((described.not_after_ms, (lifetime / 4).min(most)))
+    Some((described.not_after_ms, (lifetime / 4).min(max_warning_ms)))
 }
 
 /// Checks the root CA, the intermediate CAs and the last admin's certificate. It also checks the replicas' own
@@ -47,7 +48,9 @@ pub(crate) fn expiring(view: &dyn Read, now: u64, replica_validity_ms: Option<u6
         let id = replica.id;
         let name = &replica.name;
         let authority = ca::active_authority(view, id);
-        if let Some(validity) = authority.and_then(|it| validity(&it.under(issuing)?.der, 30 * DAY)) {
+        if let Some(validity) =
+            authority.and_then(|authority| validity(&authority.under(issuing)?.der, 30 * DAY))
+        {
             let next = format!("palyra ca rotate authority --replica {name} --reason expiry");
             check(
                 format!("authority/{id}"),

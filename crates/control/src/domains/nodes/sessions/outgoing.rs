@@ -91,7 +91,7 @@ impl Control {
 
     fn assignment(&self, entry: &Entry, id: Id) -> Option<Assignment> {
         let view = self.replica().view();
-        let open = dispatch::dispatch(&view, id).filter(|it| it.epoch == entry.epoch())?;
+        let open = dispatch::dispatch(&view, id).filter(|job| job.epoch == entry.epoch())?;
         // A dispatch that is being cancelled gets a cancel message instead.
         if open.state().is_terminal() || open.state() == dispatch::State::Cancelling {
             return None;

@@ -119,8 +119,11 @@ pub(super) fn check_inherited(
     author: &Principal,
     stated: &StatedParts,
 ) -> Result<(), Reject> {
+    if !evaluator.in_force() || stated.all {
+        return Ok(());
+    }
     let revisions = deployments::revisions(view, name);
-    let Some(latest) = revisions.last().filter(|_| evaluator.in_force() && !stated.all) else {
+    let Some(latest) = revisions.last() else {
         return Ok(());
     };
     if owner_of(view, latest) == *author {

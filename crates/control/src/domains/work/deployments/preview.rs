@@ -41,8 +41,8 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
     let name = &plan.deployment.name;
     let spec = &wanted.revision.spec;
     let mut groups = BTreeMap::<String, Names>::new();
-    let mut idle = spec.overrides.clone();
-    idle.retain(|layer| {
+    let mut unused_overrides = spec.overrides.clone();
+    unused_overrides.retain(|layer| {
         layer
             .device_id
             .is_none_or(|id| trusted_name(view.whole(), id).is_some())
@@ -50,9 +50,9 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
     let mut is_empty = true;
     for (id, node) in plan.nodes(view) {
         is_empty = false;
-        if !idle.is_empty() {
+        if !unused_overrides.is_empty() {
             let labels = nodes::operator_labels(view, id);
-            idle.retain(|layer| {
+            unused_overrides.retain(|layer| {
                 layer
                     .device_id
                     .map_or(!vault::has_all(&labels, &layer.labels), |own| own != id)
@@ -67,8 +67,8 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
             )),
             _ => nodes::node(view, id).and_then(|node| bundles::outcome(&wanted.content, &node, &reported)),
         };
-        let is_unknown =
-            plan.deployment.is_restored && nodes::node(view, id).is_some_and(|it| it.session.is_none());
+        let is_unknown = plan.deployment.is_restored
+            && nodes::node(view, id).is_some_and(|stored| stored.session.is_none());
         let unknown = is_unknown.then(|| "may go back, having reported nothing since the restore".to_owned());
         let secret = older_secret(&wanted.revision, &reported);
         for outcome in outcome.or(unknown).into_iter().chain(secret) {
@@ -77,10 +77,10 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
     }
     let mut all = bundles::lines(groups);
     if is_empty {
-        idle.clear();
+        unused_overrides.clear();
         all.push("no node matches the selector yet".to_owned());
     }
-    all.extend(idle.iter().take(5).map(|layer| match layer.device_id {
+    all.extend(unused_overrides.iter().take(5).map(|layer| match layer.device_id {
         Some(id) => format!(
             "the override for {} has no effect, because that is not selected",
             name_or_id(view, id)
@@ -97,10 +97,9 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
     if approvals::rollout_needs_approval(view, 0, true) && plan.latest.rollout.approval_id.is_none() {
         all.push("each revision waits for a second person's approval: palyra approval ls".to_owned());
     }
-    all.extend(
-        (!plan.deployment.paused.is_empty())
-            .then(|| format!("it stays paused: palyra deployment resume {name}")),
-    );
+    if !plan.deployment.paused.is_empty() {
+        all.push(format!("it stays paused: palyra deployment resume {name}"));
+    }
     all
 }
 
@@ -151,7 +150,10 @@ pub(crate) fn claim(view: &dyn Read, bundle: &str, selection: &Selection) -> Opt
         let is_active = deployment.bundle == bundle
             && deployment.paused.is_empty()
             && !deployment.rollouts(view.whole()).is_empty();
-        let matcher = is_active.then(|| Matcher::new(&deployment.selector, deployment.teams.as_ref()))?;
+        if !is_active {
+            return None;
+        }
+        let matcher = Matcher::new(&deployment.selector, deployment.teams.as_ref());
         let name = &deployment.name;
         let (_, node): (Id, _) = selected(view, selection).find(|(id, _)| matcher.matches(view, *id))?;
         if view
@@ -173,7 +175,7 @@ pub(crate) fn claim(view: &dyn Read, bundle: &str, selection: &Selection) -> Opt
 
 /// Says which nodes a service's secret is for, and which deployments bring it there.
 pub(crate) fn reach(view: &dyn Read, secret: &str) -> Vec<String> {
-    let Some(scope) = vault::secret(view, secret).and_then(|it| it.service().cloned()) else {
+    let Some(scope) = vault::secret(view, secret).and_then(|stored| stored.service().cloned()) else {
         return Vec::new();
     };
     let all = Selection::default();
@@ -188,7 +190,7 @@ pub(crate) fn reach(view: &dyn Read, secret: &str) -> Vec<String> {
         _ => bundles::lines(BTreeMap::from([("may get it".to_owned(), names)])),
     };
     let pushed = palyra_state::bundles::versions(view, &scope.bundle).into_iter();
-    let declared = BTreeSet::from_iter(pushed.flat_map(|it| it.content.secrets));
+    let declared = BTreeSet::from_iter(pushed.flat_map(|version| version.content.secrets));
     if !declared.contains(&scope.credential) {
         let ServiceScope {
             bundle, credential, ..

@@ -50,12 +50,12 @@ pub(crate) fn set_of(view: &dyn Read, asked: &wire::DeploymentSpec) -> Result<Se
     let overrides = asked
         .overrides
         .iter()
-        .map(|it| override_of(view, &content, &rules, it));
+        .map(|layer| override_of(view, &content, &rules, layer));
     let mut overrides = overrides.collect::<Result<Vec<_>, _>>()?;
-    overrides.retain(|it| !it.settings.is_empty());
+    overrides.retain(|layer| !layer.settings.is_empty());
     let settings = checked("settings", &content, &rules, &asked.settings)?;
     let mut given = settings.clone();
-    given.extend(overrides.iter().flat_map(|it| it.settings.clone()));
+    given.extend(overrides.iter().flat_map(|layer| layer.settings.clone()));
     if let Some(name) = rules.missing(&given) {
         let cause = format!(
             "{} needs the setting {name}, which has no default",
@@ -67,12 +67,15 @@ pub(crate) fn set_of(view: &dyn Read, asked: &wire::DeploymentSpec) -> Result<Se
             format!("add --set {name}=VALUE"),
         ));
     }
-    let is_named = asked.rollout.as_ref().is_some_and(|it| !it.teams.is_empty());
+    let is_named = asked
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| !rollout.teams.is_empty());
     // An admin who names no team means the whole fleet, and must not take over a team's deployment unawares.
     let inherits = !is_named && view.teams().is_some();
     let stored = palyra_state::deployments::deployment(view, &name_of(&asked.name)).filter(|_| inherits);
     let spec = Spec {
-        teams: stored.map_or(start.selection.teams, |it| it.teams),
+        teams: stored.map_or(start.selection.teams, |deployment| deployment.teams),
         bundle: content.name,
         version: content.version,
         selector: start.selection.selector,

@@ -1,4 +1,4 @@
-//! What a job changes on a node ([`Change`]), and which rollouts change the same thing in another way.
+//! Describes a job's [`Change`] to a node, and finds the rollouts that change the same thing in another way.
 //!
 //! Apply orders such rollouts, but reads no input. The leader's releases, previews and single jobs all ask this module.
 
@@ -71,22 +71,25 @@ fn files_overlap(newer: &[String], older: &[String]) -> Option<String> {
     match newer {
         [path, inside] if older.len() == 2 && may_be_same(path, &older[0]) && !is_shared(inside) => {
             let end = &inside[path.rfind('/').map_or(0, |at| at + 1)..];
-            Some(format!("/{end}\""))
-                .filter(|text| text.len() <= REASON_MAX)
-                .or(Some(String::new()))
+            let unless = format!("/{end}\"");
+            Some(if unless.len() <= REASON_MAX {
+                unless
+            } else {
+                String::new()
+            })
         }
         _ => newer.iter().any(is_shared).then(String::new),
     }
 }
 
 impl<'a> Change<'a> {
-    pub(crate) fn of(view: &dyn Read, it: &'a Rollout) -> Change<'a> {
+    pub(crate) fn of(view: &dyn Read, rollout: &'a Rollout) -> Change<'a> {
         Change {
-            capability: &it.capability,
-            input: rollouts::input(view, it.id).unwrap_or_default(),
-            files: &it.files,
-            position: it.position(),
-            deployment: it.standing.as_ref().map(|of| of.deployment.as_str()),
+            capability: &rollout.capability,
+            input: rollouts::input(view, rollout.id).unwrap_or_default(),
+            files: &rollout.files,
+            position: rollout.position(),
+            deployment: rollout.standing.as_ref().map(|of| of.deployment.as_str()),
         }
     }
 
@@ -139,43 +142,49 @@ impl<'a> Change<'a> {
     }
 
     /// Whether the rollout has the same capability, input and files.
-    pub(super) fn equals(&self, view: &dyn Read, it: &Rollout) -> bool {
-        (self.capability, self.files) == (&it.capability, &it.files)
-            && self.input == Change::of(view, it).input
+    pub(super) fn equals(&self, view: &dyn Read, rollout: &Rollout) -> bool {
+        (self.capability, self.files) == (&rollout.capability, &rollout.files)
+            && self.input == Change::of(view, rollout).input
     }
 
     /// `None` unless the order of this change and the rollout's matters. It does not for equal changes, and for reads.
-    pub(super) fn overlap(&self, view: &dyn Read, it: &Rollout) -> Option<Overlap> {
+    pub(super) fn overlap(&self, view: &dyn Read, rollout: &Rollout) -> Option<Overlap> {
         // A deployment undoes any other change afterwards, so only its own revisions need an order.
-        let other = it.standing.as_ref().map(|of| of.deployment.as_str());
+        let other = rollout.standing.as_ref().map(|of| of.deployment.as_str());
         if self.deployment.or(other).is_some() {
-            let (rollout_id, unless) = (it.id, String::new());
-            let is_sibling = self.deployment == other && self.position != it.position();
-            return is_sibling.then_some(Overlap { rollout_id, unless });
+            let is_sibling = self.deployment == other && self.position != rollout.position();
+            return is_sibling.then_some(Overlap {
+                rollout_id: rollout.id,
+                unless: String::new(),
+            });
         }
-        let is_similar =
-            self.capability == it.capability || family(self.capability).contains(&it.capability.as_str());
+        let is_similar = self.capability == rollout.capability
+            || family(self.capability).contains(&rollout.capability.as_str());
         if UNORDERED.contains(&self.capability) || !is_similar {
             return None;
         }
-        let unless = match (self.subject(), Change::of(view, it).subject()) {
-            _ if self.equals(view, it) => return None,
+        let unless = match (self.subject(), Change::of(view, rollout).subject()) {
+            _ if self.equals(view, rollout) => return None,
             (Subject::Bundle(own), Subject::Bundle(other)) if own != other => return None,
             // A start must not replace a restart, and only a stop undoes either.
-            (Subject::Unit(own), Subject::Unit(other)) => (own == other
-                && (self.capability == SERVICE_STOP) != (it.capability == SERVICE_STOP))
-                .then(String::new)?,
-            (Subject::Capability, _) | (_, Subject::Capability) if self.capability != it.capability => {
+            (Subject::Unit(own), Subject::Unit(other)) => {
+                let is_one_a_stop = (self.capability == SERVICE_STOP) != (rollout.capability == SERVICE_STOP);
+                if own != other || !is_one_a_stop {
+                    return None;
+                }
+                String::new()
+            }
+            (Subject::Capability, _) | (_, Subject::Capability) if self.capability != rollout.capability => {
                 return None;
             }
-            (Subject::File(own), Subject::File(other)) if self.position > it.position() => {
+            (Subject::File(own), Subject::File(other)) if self.position > rollout.position() => {
                 files_overlap(&own, &other)?
             }
             (Subject::File(own), Subject::File(other)) => files_overlap(&other, &own)?,
             _ => String::new(),
         };
         Some(Overlap {
-            rollout_id: it.id,
+            rollout_id: rollout.id,
             unless,
         })
     }
@@ -184,50 +193,55 @@ impl<'a> Change<'a> {
     pub(crate) fn overlapping(&self, view: &dyn Read, among: Vec<Rollout>) -> Vec<(Overlap, Rollout)> {
         let all = among
             .into_iter()
-            .filter_map(|it| Some((self.overlap(view, &it)?, it)));
+            .filter_map(|rollout| Some((self.overlap(view, &rollout)?, rollout)));
         all.take(limits::OVERLAPPING).collect()
     }
 
-    /// Says for each open overlapping rollout what happens on the `selected` nodes, and on its other nodes.
+    /// Describes for each open overlapping rollout what happens on the `selected` nodes, and on its other nodes.
     pub(super) fn warnings(&self, view: &dyn Read, selected: &[Id]) -> Vec<String> {
         let subject = match self.subject() {
             Subject::Capability => format!("runs {} with another input", self.capability),
             Subject::Bundle(name) | Subject::Unit(name) => format!("also changes {name}"),
             Subject::File(paths) => format!("may also write {}", paths.first().cloned().unwrap_or_default()),
         };
-        let describe = |(_, it): (Overlap, Rollout)| {
-            let is_pending = |id: &&Id| {
-                rollouts::target(view, it.id, **id).is_some_and(|it| it.state() == TargetState::Pending)
-            };
-            let (name, shared) = (&it.name, selected.iter().filter(is_pending).count() as u32);
-            let mut text = format!("the open rollout {name} {subject}");
-            let nodes = count(shared, "selected node");
-            match it.state() {
-                State::Stopping => return None,
-                _ if shared == 0 => {}
-                _ if !cluster::has(view, Feature::OrderedChanges) => {
-                    text += &format!(
-                        "; {nodes} may get the changes in any order until every replica is upgraded"
-                    );
-                }
-                State::Running | State::Selecting => {
-                    text += &format!(
-                        "; {nodes} will get its change first, unless you run `palyra rollout pause {name}`, which \
-                         drops its change there"
-                    );
-                }
-                _ => text += &format!("; it waits for a person, and will skip {nodes} after this change"),
-            }
-            if let others @ 1.. = it.counts.pending - shared {
-                let others = count(others, "other node");
-                text +=
-                    &format!("; it can still run on {others}, unless you run `palyra rollout cancel {name}`");
-            }
-            (it.counts.pending > 0 || it.follows).then_some(text)
-        };
         let open = self.overlapping(view, rollouts::open(view));
-        open.into_iter().filter_map(describe).take(NAMED).collect()
+        open.iter()
+            .filter_map(|(_, rollout)| overlap_warning(view, rollout, &subject, selected))
+            .take(NAMED)
+            .collect()
     }
+}
+
+/// Describes what an open overlapping rollout does on the `selected` nodes, and on its other nodes. `subject` says what
+/// it changes. Returns `None` if the rollout will start no more targets.
+fn overlap_warning(view: &dyn Read, rollout: &Rollout, subject: &str, selected: &[Id]) -> Option<String> {
+    let is_pending = |id: &&Id| {
+        rollouts::target(view, rollout.id, **id).is_some_and(|target| target.state() == TargetState::Pending)
+    };
+    let name = &rollout.name;
+    let shared = selected.iter().filter(is_pending).count() as u32;
+    let mut text = format!("the open rollout {name} {subject}");
+    let nodes = count(shared, "selected node");
+    match rollout.state() {
+        State::Stopping => return None,
+        _ if shared == 0 => {}
+        _ if !cluster::has(view, Feature::OrderedChanges) => {
+            text += &format!("; {nodes} may get the changes in any order until every replica is upgraded");
+        }
+        State::Running | State::Selecting => {
+            text += &format!(
+                "; {nodes} will get its change first, unless you run `palyra rollout pause {name}`, which \
+                 drops its change there"
+            );
+        }
+        _ => text += &format!("; it waits for a person, and will skip {nodes} after this change"),
+    }
+    let others = rollout.counts.pending - shared;
+    if others > 0 {
+        let others = count(others, "other node");
+        text += &format!("; it can still run on {others}, unless you run `palyra rollout cancel {name}`");
+    }
+    (rollout.counts.pending > 0 || rollout.follows).then_some(text)
 }
 
 /// Returns the rollouts that a single job supersedes, and warnings about the open rollouts that have yet to change
@@ -249,17 +263,17 @@ fn order_in(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<String>) {
     };
     let supersedes =
         !matches!(change.subject(), Subject::Capability) && cluster::has(view, Feature::OrderedChanges);
-    let state_of = |id| rollouts::target(view, id, job.device_id).map(|it| it.state());
+    let state_of = |id| rollouts::target(view, id, job.device_id).map(|target| target.state());
     let is_pending = |id: &Id| state_of(*id) == Some(TargetState::Pending);
     // Most jobs get no further than the list of open rollouts.
     let pending = rollouts::totals(view).open.into_iter().filter(is_pending);
     let mut among = Vec::from_iter(pending.filter_map(|id| rollouts::rollout(view, id)));
     if supersedes {
         among = rollouts::all(view);
-        among.retain(|it| state_of(it.id).is_some_and(|state| state != TargetState::Succeeded));
+        among.retain(|rollout| state_of(rollout.id).is_some_and(|state| state != TargetState::Succeeded));
     }
     let (overlaps, mut found): (Vec<_>, Vec<_>) = change.overlapping(view, among).into_iter().unzip();
-    found.retain(|it| is_pending(&it.id));
+    found.retain(|rollout| is_pending(&rollout.id));
     let warn = |Rollout { name, capability, .. }| match supersedes {
         true => format!("the open rollout {name} will skip this node if this job changes the same thing"),
         false => format!(
@@ -271,7 +285,7 @@ fn order_in(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<String>) {
     let stop = change
         .stopped_bundle()
         .and_then(|bundle| stop_warning(view, &bundle, &[job.device_id]));
-    let claim = super::bundles::claim_of_job(view, job).map(|it| it.0);
+    let claim = super::bundles::claim_of_job(view, job).map(|(cause, _)| cause);
     let warnings = found
         .into_iter()
         .take(NAMED)
@@ -291,16 +305,14 @@ mod tests {
     fn copies_overlap_if_their_paths_may_name_one_file() {
         let paths = |path: &str, name: &str| {
             let input = serde_json::json!({"path": path, "name": name}).to_string().into();
-            let (capability, files) = (FILE_PUT, &[]);
-            match (Change {
-                capability,
+            let change = Change {
+                capability: FILE_PUT,
                 input,
-                files,
+                files: &[],
                 position: NEWEST,
                 deployment: None,
-            })
-            .subject()
-            {
+            };
+            match change.subject() {
                 Subject::File(paths) => paths,
                 _ => panic!("not a file"),
             }

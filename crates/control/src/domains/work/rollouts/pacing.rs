@@ -22,7 +22,8 @@ pub(super) fn check_soaks(pace: &Pace, total: impl FnOnce() -> u32) -> Result<()
     if soaks * pace.soak_ms < pace.until_ms {
         return Ok(());
     }
-    let (soak, until) = (duration(pace.soak_ms), duration(pace.until_ms));
+    let soak = duration(pace.soak_ms);
+    let until = duration(pace.until_ms);
     let cause = format!(
         "the time limit of {until} would pass before the last wave, which follows {soaks} soak times of {soak}"
     );
@@ -40,12 +41,12 @@ pub(crate) fn short_soak_warning(pace: &Pace, notice_ms: u64) -> Option<String> 
         let risk = "the check runs at once, so a node that the job cuts off a moment later frees its place; add --soak";
         return (pace.soak_ms == 0 && pace.per_label.is_some()).then(|| risk.to_owned());
     }
-    let risk = match !pace.waves.is_empty() || pace.soak_ms > 0 {
-        true => "a wave can pass although its job cut a node off",
-        false => pace
-            .per_label
-            .as_ref()
-            .map(|_| "a node that a job cut off can free its place")?,
+    let risk = if !pace.waves.is_empty() || pace.soak_ms > 0 {
+        "a wave can pass although its job cut a node off"
+    } else if pace.per_label.is_some() {
+        "a node that a job cut off can free its place"
+    } else {
+        return None;
     };
     (pace.soak_ms < notice_ms).then(|| {
         let notice = duration(notice_ms);
@@ -68,7 +69,7 @@ pub(super) fn open_rollout_warning(view: &dyn Read, start: &Start, selected: &[I
             && start.pace.per_label.is_some()
             && change.overlap(view, &other).is_none();
         let finding = if other.counts.held > other.counts.settling
-            && let Some(nodes) = count(|it| it.is_missing)
+            && let Some(nodes) = count(|target| target.is_missing)
         {
             format!("has lost {nodes}, which this one's limits do not count")
         } else if other.new_failures() > 0
@@ -77,7 +78,7 @@ pub(super) fn open_rollout_warning(view: &dyn Read, start: &Start, selected: &[I
         {
             let name = &other.name;
             format!("makes the same change, and has failed on {nodes}; to continue it: palyra rollout retry {name}")
-        } else if shares_limit && let Some(nodes) = count(|it| it.state() <= TargetState::Running) {
+        } else if shares_limit && let Some(nodes) = count(|target| target.state() <= TargetState::Running) {
             format!("has yet to finish on {nodes}, and each rollout counts --per-label for itself")
         } else {
             return None;
@@ -97,7 +98,9 @@ pub(crate) fn window_warning(pace: &Pace, at: u64, limit_ms: u64) -> Option<Stri
         .filter(|size| !size.is_percent || size.value < 100);
     let last = soaks.fold(opening(at), |start, _| opening(start + pace.soak_ms));
     (last - at >= limit_ms).then(|| {
-        let (soak, window, limit) = (duration(pace.soak_ms), window::describe(hours), duration(limit_ms));
+        let soak = duration(pace.soak_ms);
+        let window = window::describe(hours);
+        let limit = duration(limit_ms);
         format!(
             "with soak times of {soak} and the window {window}, the last wave cannot start within the time limit of \
              {limit}; shorten --soak, or widen --window"
@@ -107,24 +110,22 @@ pub(crate) fn window_warning(pace: &Pace, at: u64, limit_ms: u64) -> Option<Stri
 
 /// Warns if the first wave or the threshold covers all nodes on which the rollout would change something now, or if the
 /// threshold covers the first wave. A percentage also counts the nodes that are offline or will be skipped.
-pub(super) fn coverage_warnings(it: &Rollout, changing: u32) -> impl Iterator<Item = String> {
+pub(super) fn coverage_warnings(rollout: &Rollout, changing: u32) -> impl Iterator<Item = String> {
     let covers = |number: &u32| changing > 1 && *number >= changing;
     let is_partial = |amount: &Amount| !amount.is_percent || amount.value < 100;
     let nodes = format!(
         "the {} that the rollout can change now",
         info::count(changing, "node")
     );
-    let wave = it
-        .pace
-        .waves
-        .first()
-        .copied()
-        .filter(is_partial)
-        .map(|_| it.wave_end())
-        .filter(covers);
+    let has_partial_wave = rollout.pace.waves.first().is_some_and(is_partial);
+    let wave = has_partial_wave.then(|| rollout.wave_end()).filter(covers);
     let wave = wave.map(|size| format!("the first wave of {size} covers {nodes}; start with --waves 1,…"));
-    let allowed = it.pace.max_failures.filter(is_partial).and(it.failures_allowed());
-    let exposed = |limit: u32| match it.wave_end() {
+    let allowed = rollout
+        .pace
+        .max_failures
+        .filter(is_partial)
+        .and(rollout.failures_allowed());
+    let exposed = |limit: u32| match rollout.wave_end() {
         _ if covers(&limit) => Some(nodes),
         size if limit >= size && size < changing => Some("the first wave".to_owned()),
         _ => None,
@@ -175,7 +176,9 @@ mod tests {
     #[test]
     fn preview_warns_if_the_window_closes_during_a_soak() {
         let warns = |soak_ms| {
-            let (from, to, zone) = (22 * 60, 23 * 60, "UTC".to_owned());
+            let from = 22 * 60;
+            let to = 23 * 60;
+            let zone = "UTC".to_owned();
             let hours = Some(palyra_state::rollouts::Hours { from, to, zone });
             window_warning(
                 &Pace {
@@ -192,24 +195,25 @@ mod tests {
 
     #[test]
     fn preview_warns_if_a_percentage_covers_every_node_that_can_run() {
-        let mut it = Rollout {
+        let mut rollout = Rollout {
             pace: pace(&["25%"], 0),
             ..Rollout::default()
         };
-        it.counts.pending = 20;
+        rollout.counts.pending = 20;
         assert_eq!(
-            [5, 6].map(|changing| coverage_warnings(&it, changing).count()),
+            [5, 6].map(|changing| coverage_warnings(&rollout, changing).count()),
             [1, 0]
         );
-        (it.pace.waves, it.pace.max_failures) = (Vec::new(), amount("25%"));
+        rollout.pace.waves = Vec::new();
+        rollout.pace.max_failures = amount("25%");
         assert_eq!(
-            [5, 6].map(|changing| coverage_warnings(&it, changing).count()),
+            [5, 6].map(|changing| coverage_warnings(&rollout, changing).count()),
             [1, 0]
         );
-        it.pace.waves = vec![amount("2").unwrap()];
+        rollout.pace.waves = vec![amount("2").unwrap()];
         let warnings = ["1", "2"].map(|limit| {
-            it.pace.max_failures = amount(limit);
-            coverage_warnings(&it, 20).count()
+            rollout.pace.max_failures = amount(limit);
+            coverage_warnings(&rollout, 20).count()
         });
         assert_eq!(warnings, [0, 1]);
     }

@@ -1,4 +1,4 @@
-//! Evaluates the access policy for a rollout: for its owner at each target's turn, and for whoever continues it.
+//! Evaluates the access policy for a rollout: for its owner at each target's turn, and for a caller who continues it.
 
 use palyra_policy::{Action, Decision};
 use palyra_state::policy::{Principal, Resource};
@@ -14,8 +14,8 @@ pub(crate) type Ruling = (Resource, Decision);
 pub(crate) fn decide(
     view: &dyn Read,
     evaluator: &Evaluator,
-    it: &Rollout,
-    who: &Principal,
+    rollout: &Rollout,
+    principal: &Principal,
     device_id: Id,
 ) -> Option<Ruling> {
     // Without a policy, the node's attributes do not matter.
@@ -26,14 +26,14 @@ pub(crate) fn decide(
     };
     let decide = |name: &String| {
         let usage = Usage {
-            principal: who.clone(),
+            principal: principal.clone(),
             action: Action::Invoke,
             name: name.clone(),
         };
-        evaluator.decide_among(&usage, &node, it.counts.total())
+        evaluator.decide_among(&usage, &node, rollout.counts.total())
     };
-    let decision = match decide(&it.capability) {
-        decision if decision.allowed && !it.pace.check.is_empty() => decide(&it.pace.check),
+    let decision = match decide(&rollout.capability) {
+        decision if decision.allowed && !rollout.pace.check.is_empty() => decide(&rollout.pace.check),
         decision => decision,
     };
     Some((node, decision))
@@ -44,41 +44,43 @@ pub(crate) fn decide(
 pub(crate) fn denial(
     view: &dyn Read,
     evaluator: &Evaluator,
-    (it, caller): (&Rollout, &Principal),
+    (rollout, caller): (&Rollout, &Principal),
     nodes: impl Iterator<Item = Id>,
 ) -> Option<Ruling> {
-    let owner = Some(it.principal(view)).filter(|owner| owner != caller)?;
-    let fleet = (it.counts.total() == 0).then(|| super::selection::fleet(view, None));
-    let mut allowed = nodes
-        .chain(fleet.into_iter().flatten())
-        .filter(|id| decide(view, evaluator, it, &owner, *id).is_some_and(|it| it.1.allowed));
-    allowed.find_map(|id| decide(view, evaluator, it, caller, id).filter(|it| !it.1.allowed))
+    let owner = Some(rollout.principal(view)).filter(|owner| owner != caller)?;
+    let fleet = (rollout.counts.total() == 0).then(|| super::selection::fleet(view, None));
+    let mut allowed = nodes.chain(fleet.into_iter().flatten()).filter(|id| {
+        decide(view, evaluator, rollout, &owner, *id).is_some_and(|(_, decision)| decision.allowed)
+    });
+    allowed
+        .find_map(|id| decide(view, evaluator, rollout, caller, id).filter(|(_, decision)| !decision.allowed))
 }
 
 /// Finds a reason to refuse a resume or, with `is_retry`, a retry by this caller.
 pub(crate) fn denial_of_continuation(
     view: &dyn Read,
     evaluator: &Evaluator,
-    (it, caller): (&Rollout, &Principal),
+    (rollout, caller): (&Rollout, &Principal),
     is_retry: bool,
 ) -> Option<Ruling> {
     // Nodes that join later are unknown, so all targets stand for them.
-    let (mut after, follows) = (None, it.follows && it.state() <= State::Stopping);
+    let mut after = None;
+    let follows = rollout.follows && rollout.state() <= State::Stopping;
     let pages = std::iter::from_fn(|| {
-        let page = rollouts::targets(view, it.id, after, limits::TARGET_BATCH);
+        let page = rollouts::targets(view, rollout.id, after, limits::TARGET_BATCH);
         after = Some(page.last()?.device_id);
         Some(page)
     });
-    let is_affected = |it: &rollouts::Target| {
-        follows || it.state() == TargetState::Pending || (is_retry && it.is_retriable())
+    let is_affected = |target: &rollouts::Target| {
+        follows || target.state() == TargetState::Pending || (is_retry && target.is_retriable())
     };
-    let nodes = pages.flatten().filter(is_affected).map(|it| it.device_id);
-    if it.state() <= State::Stopping {
-        return denial(view, evaluator, (it, caller), nodes);
+    let nodes = pages.flatten().filter(is_affected).map(|target| target.device_id);
+    if rollout.state() <= State::Stopping {
+        return denial(view, evaluator, (rollout, caller), nodes);
     }
     // The caller becomes the owner of a finished rollout, so each target is judged for them at its turn.
     let mut first = None;
-    for ruling in nodes.filter_map(|id| decide(view, evaluator, it, caller, id)) {
+    for ruling in nodes.filter_map(|id| decide(view, evaluator, rollout, caller, id)) {
         if ruling.1.allowed {
             return None;
         }

@@ -51,14 +51,15 @@ impl Watch {
             };
             round.run(batch.now);
             // A millisecond's pause for each record keeps the leader's load small in a large fleet.
-            (self.findings, self.next_at) = (round.findings, batch.now + round.reads as u64);
+            self.findings = round.findings;
+            self.next_at = batch.now + round.reads as u64;
         }
         self.tracker.step(batch, &HEALTH, &self.findings);
     }
 }
 
-fn has_failed(it: &rollouts::Target) -> bool {
-    matches!(it.state(), TargetState::Failed | TargetState::Unknown)
+fn has_failed(target: &rollouts::Target) -> bool {
+    matches!(target.state(), TargetState::Failed | TargetState::Unknown)
 }
 
 struct Round<'a> {
@@ -77,7 +78,8 @@ struct Round<'a> {
 
 impl Round<'_> {
     fn run(&mut self, now: u64) {
-        let (view, fleet) = (self.view, Fleet::at(self.view, now));
+        let view = self.view;
+        let fleet = Fleet::at(self.view, now);
         let mut nodes = BTreeSet::from_iter(health::unhealthy(view, None, usize::MAX));
         let mut of_schedules = BTreeMap::<&str, BTreeSet<Id>>::new();
         for key in self.reported {
@@ -89,14 +91,14 @@ impl Round<'_> {
         }
         self.reads += nodes.len();
         nodes.retain(|id| is_selected(view, self.selector, *id));
-        nodes
-            .into_iter()
-            .flat_map(|id| fleet.checks(id))
-            .for_each(|it| self.check(&it));
-        for it in schedules::health::all(view) {
+        for check in nodes.into_iter().flat_map(|id| fleet.checks(id)) {
+            self.check(&check);
+        }
+        for schedule in schedules::health::all(view) {
             self.reads += 1;
-            if it.spec.rollout.is_some() && !self.pages {
-                self.schedule(&it, of_schedules.remove(it.name.as_str()).unwrap_or_default());
+            if schedule.spec.rollout.is_some() && !self.pages {
+                let reported = of_schedules.remove(schedule.name.as_str()).unwrap_or_default();
+                self.schedule(&schedule, reported);
             }
         }
     }
@@ -107,13 +109,16 @@ impl Round<'_> {
         } else {
             PROBLEMS
         };
-        if self.reported.contains(&key) || self.reported.len() + self.new < places {
-            self.new += usize::from(!self.reported.contains(&key));
-            self.findings.insert(key, Finding::Problem(report));
+        if !self.reported.contains(&key) {
+            if self.reported.len() + self.new >= places {
+                return;
+            }
+            self.new += 1;
         }
+        self.findings.insert(key, Finding::Problem(report));
     }
 
-    fn check(&mut self, it: &CheckInfo) {
+    fn check(&mut self, info: &CheckInfo) {
         let CheckInfo {
             node,
             device_id: id,
@@ -121,7 +126,7 @@ impl Round<'_> {
             state,
             cause,
             ..
-        } = it;
+        } = info;
         let report = |severity, summary: String| {
             Report::new(
                 severity,
@@ -142,22 +147,21 @@ impl Round<'_> {
         let earlier = self
             .reported
             .range(prefix.clone()..)
-            .take_while(|it| it.starts_with(&prefix));
-        let mut earlier = earlier.filter(|it| !it.ends_with(SCHEDULE)).cloned();
+            .take_while(|reported| reported.starts_with(&prefix));
+        let mut earlier = earlier.filter(|reported| !reported.ends_with(SCHEDULE)).cloned();
         let is_summarised = self.summarises_patching && patching::is_routine_check(check, state, cause);
-        if is_ok(it) || is_summarised || self.pages && state != "critical" {
-            let fine = |key| {
-                (
-                    key,
-                    Finding::Fine(report(Severity::Info, format!("{check} is {state} again"))),
-                )
-            };
-            return self.findings.extend(earlier.next().map(fine));
-        } else if !self.reported.contains(&key) {
+        if is_ok(info) || is_summarised || self.pages && state != "critical" {
+            if let Some(key) = earlier.next() {
+                let recovery = report(Severity::Info, format!("{check} is {state} again"));
+                self.findings.insert(key, Finding::Fine(recovery));
+            }
+            return;
+        }
+        if !self.reported.contains(&key) {
             // The earlier problem stays until this one is reported, so that the recovery is reported in any case.
             self.findings.extend(earlier.map(|key| (key, Finding::Unknown)));
         }
-        if it.silenced_until_ms == 0 || self.reported.contains(&key) {
+        if info.silenced_until_ms == 0 || self.reported.contains(&key) {
             let severity = if state == "critical" {
                 Severity::Critical
             } else {
@@ -168,74 +172,72 @@ impl Round<'_> {
     }
 
     /// Judges the `nodes` that were reported, and those that have failed, by the last two occurrences.
-    fn schedule(&mut self, it: &Schedule, mut nodes: BTreeSet<Id>) {
-        let (view, name) = (self.view, &it.name);
+    fn schedule(&mut self, schedule: &Schedule, mut nodes: BTreeSet<Id>) {
+        let view = self.view;
         let newest = Vec::from_iter(
-            it.history
+            schedule
+                .history
                 .iter()
                 .rev()
-                .filter_map(|it| rollouts::rollout(view, it.work?))
+                .filter_map(|occurrence| rollouts::rollout(view, occurrence.work?))
                 .take(2),
         );
         for rollout in newest
             .iter()
-            .filter(|it| it.counts.failed + it.counts.unknown > 0)
+            .filter(|rollout| rollout.counts.failed + rollout.counts.unknown > 0)
         {
             self.reads += rollout.counts.total() as usize;
             let targets = rollouts::targets(view, rollout.id, None, usize::MAX);
-            nodes.extend(targets.into_iter().filter(has_failed).map(|it| it.device_id));
+            nodes.extend(
+                targets
+                    .into_iter()
+                    .filter(has_failed)
+                    .map(|target| target.device_id),
+            );
         }
         for id in nodes {
-            let Some(node) = trusted_name(view, id).filter(|_| is_selected(view, self.selector, id)) else {
-                continue;
-            };
-            let report = |severity, what: &str, summary: String, it: &Rollout| {
-                Report::new(
-                    severity,
-                    format!("Schedule {name} {what} on {node}"),
-                    &id.to_string(),
-                    &node,
-                    &summary,
-                )
+            if let Some(node) = trusted_name(view, id)
+                && is_selected(view, self.selector, id)
+            {
+                self.schedule_on_node(&schedule.name, &newest, id, &node);
+            }
+        }
+    }
+
+    /// Records the finding about the schedule `name` on one node. `newest` has its last rollouts, the latest first.
+    fn schedule_on_node(&mut self, name: &str, newest: &[Rollout], id: Id, node: &str) {
+        let view = self.view;
+        let report = |severity, what: &str, summary: String, rollout: &Rollout| {
+            let title = format!("Schedule {name} {what} on {node}");
+            Report::new(severity, title, &id.to_string(), node, &summary)
                 .with("schedule", name)
                 .see(
-                    format!("/rollouts/{}", it.id),
-                    format!("palyra rollout results {} --node {node}", it.id),
+                    format!("/rollouts/{}", rollout.id),
+                    format!("palyra rollout results {} --node {node}", rollout.id),
                 )
-            };
-            let mut targets = newest
-                .iter()
-                .filter_map(|it| Some((it, rollouts::target(view, it.id, id)?)));
-            let key = format!("{id}/{name}/{SCHEDULE}");
-            match targets.find(|(_, it)| has_failed(it) || it.state() == TargetState::Succeeded) {
-                Some((rollout, target)) if has_failed(&target) => {
-                    let output = target
-                        .output
-                        .and_then(|key| service_output::public_output(view, rollout, key))
-                        .unwrap_or_default();
-                    let printed = String::from_utf8_lossy(&output.bytes[..output.bytes.len().min(120)]);
-                    let cause = output.error.map_or(target.reason, |it| it.message);
-                    self.problem(
-                        key,
-                        report(
-                            Severity::Warning,
-                            "fails",
-                            format!("{name} fails: {cause} {printed}"),
-                            rollout,
-                        ),
-                    );
-                }
-                found => {
-                    let fine = |(it, _)| {
-                        Finding::Fine(report(
-                            Severity::Info,
-                            "has recovered",
-                            format!("{name} succeeds again"),
-                            it,
-                        ))
-                    };
-                    self.findings.insert(key, found.map_or(Finding::Unknown, fine));
-                }
+        };
+        let mut targets = newest
+            .iter()
+            .filter_map(|rollout| Some((rollout, rollouts::target(view, rollout.id, id)?)));
+        let key = format!("{id}/{name}/{SCHEDULE}");
+        match targets.find(|(_, target)| has_failed(target) || target.state() == TargetState::Succeeded) {
+            Some((rollout, target)) if has_failed(&target) => {
+                let output = target
+                    .output
+                    .and_then(|key| service_output::public_output(view, rollout, key))
+                    .unwrap_or_default();
+                let printed = String::from_utf8_lossy(&output.bytes[..output.bytes.len().min(120)]);
+                let cause = output.error.map_or(target.reason, |error| error.message);
+                let summary = format!("{name} fails: {cause} {printed}");
+                self.problem(key, report(Severity::Warning, "fails", summary, rollout));
+            }
+            Some((rollout, _)) => {
+                let summary = format!("{name} succeeds again");
+                let recovery = report(Severity::Info, "has recovered", summary, rollout);
+                self.findings.insert(key, Finding::Fine(recovery));
+            }
+            None => {
+                self.findings.insert(key, Finding::Unknown);
             }
         }
     }
