@@ -33,7 +33,9 @@ pub(crate) struct Escaper {
 impl Escaper {
     /// Takes the connection's next bytes. Returns their replacement, if they need one.
     pub(crate) fn escape(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
-        let (mut escaped, mut copied, mut at) = (Vec::new(), 0, 0);
+        let mut escaped = Vec::new();
+        let mut copied = 0;
+        let mut at = 0;
         while self.place != Place::Opaque {
             let skipped = self.body_left.min(bytes.len() - at);
             self.body_left -= skipped;

@@ -84,7 +84,9 @@ mod tests {
 
     #[test]
     fn delay_is_bounded() {
-        let after = |ms: &str| Deferral::find(&format!("{}{ms} ms", Cause::Busy.text())).map(|it| it.after);
+        let after = |ms: &str| {
+            Deferral::find(&format!("{}{ms} ms", Cause::Busy.text())).map(|deferral| deferral.after)
+        };
         assert_eq!(after("18446744073709551615"), Some(LONGEST));
         assert_eq!(["-1", "", "1e3", "99999999999999999999"].map(after), [None; 4]);
     }

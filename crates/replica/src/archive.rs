@@ -148,10 +148,10 @@ impl<'a> Replay<'a> {
         let (Some(until_ms), EntryPayload::Normal(command)) = (self.until_ms, &entry.payload) else {
             return false;
         };
-        command
+        let at_ms = command
             .at_ms
-            .saturating_sub(palyra_state::meta(overlay).set_back_ms)
-            > until_ms
+            .saturating_sub(palyra_state::meta(overlay).set_back_ms);
+        at_ms > until_ms
     }
 
     /// Deletes the database's own log if it disagrees with the last replayed entry. Its later entries then come from a

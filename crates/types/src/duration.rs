@@ -13,8 +13,8 @@ pub fn duration(ms: u64) -> String {
     let exact = units
         .filter(|(unit, _)| ms >= *unit)
         .find(|(unit, _)| ms.is_multiple_of(*unit));
-    exact.map_or_else(
-        || format!("{ms}ms"),
-        |(unit, name)| format!("{}{name}", ms / unit),
-    )
+    match exact {
+        Some((unit, name)) => format!("{}{name}", ms / unit),
+        None => format!("{ms}ms"),
+    }
 }

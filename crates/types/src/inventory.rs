@@ -202,7 +202,14 @@ mod tests {
     fn stored_text_keeps_its_meaning() {
         let inventory = Inventory::parse(GOLDEN).unwrap();
         assert_eq!(inventory.to_string(), GOLDEN);
-        let versions = |name| Vec::from_iter(inventory.packages.iter().filter_map(|it| it.version_as(name)));
+        let versions = |name| {
+            Vec::from_iter(
+                inventory
+                    .packages
+                    .iter()
+                    .filter_map(|package| package.version_as(name)),
+            )
+        };
         assert_eq!(versions("OpenSSL"), ["3.0.11-1"]);
         assert_eq!(versions("bash"), ["5.2-2+b7"]);
         assert_eq!(inventory.packages[2].state, "half-configured");

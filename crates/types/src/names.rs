@@ -61,7 +61,7 @@ pub const UNORDERED: [&str; 5] = [
 pub fn family(capability: &str) -> &'static [&'static str] {
     let all: [&[&str]; 3] = [&[FILE_PUT], &BUNDLE_CAPABILITIES, &SERVICE_CHANGES];
     all.into_iter()
-        .find(|it| it.contains(&capability))
+        .find(|family| family.contains(&capability))
         .unwrap_or_default()
 }
 
@@ -85,6 +85,6 @@ pub fn is_port(name: &str) -> bool {
         && name.starts_with(|first: char| first.is_ascii_lowercase())
         && name
             .bytes()
-            .all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
         && ![ALL_PORTS, NO_PORTS, "none"].contains(&name)
 }

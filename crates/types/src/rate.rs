@@ -21,7 +21,8 @@ impl Rate {
     /// # Errors
     /// If the bucket is empty, the milliseconds until it has a token.
     pub fn take(self, full_at_us: u64, now_ms: u64) -> Result<u64, u64> {
-        let (now, count) = (now_ms * 1_000, u64::from(self.count.max(1)));
+        let now = now_ms * 1_000;
+        let count = u64::from(self.count.max(1));
         let interval = self.per_ms * 1_000 / count;
         let next = full_at_us.max(now) + interval;
         match (next - now).saturating_sub(interval * count) {

@@ -62,7 +62,8 @@ mod tests {
     #[test]
     fn only_its_own_records_and_a_new_state_void_a_nodes_check() {
         let id = |number: u128| Id::from_bytes(number.to_be_bytes());
-        let (changes, certificate) = (TrustChanges::new(), Fingerprint::from_bytes([7; 32]));
+        let changes = TrustChanges::new();
+        let certificate = Fingerprint::from_bytes([7; 32]);
         let voids = |key| {
             let before = changes.of(id(1), certificate);
             changes.count(TrustChanges::touched_by(&[(key, None)].into()));

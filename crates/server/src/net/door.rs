@@ -1,7 +1,7 @@
 //! [`Door`]: decides who gets a handshake at the listeners for nodes and operators, before any signature is made.
 //!
 //! The ALPN list of a TCP client selects a [`Lane`], and each lane has its own handshake slots. Nodes' signatures take
-//! turns on half of the cores, behind all other work. An agent that finds no slot is told when to come back.
+//! turns on half of the cores, behind all other work. An agent that finds no slot gets a [`Deferral`] with a delay.
 //!
 //! Invariant: the ALPN list is only a claim. A node that claims to be an operator is disconnected after its handshake.
 
@@ -23,7 +23,7 @@ const SPARE: usize = 64;
 /// How many times `limits.handshakes` connections may wait for their lane to be known.
 const GREETINGS: usize = 16;
 /// How long a client that cannot be deferred waits for a slot. After a second, agents start a second connection.
-const PATIENCE: Duration = Duration::from_millis(500);
+const SLOT_WAIT: Duration = Duration::from_millis(500);
 
 /// The kind of client that a ClientHello announces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,15 +76,18 @@ impl Slots {
         }
     }
 
-    async fn take(&self, source: IpAddr, patience: Duration) -> Option<Slot> {
+    async fn take(&self, source: IpAddr, max_wait: Duration) -> Option<Slot> {
         let free = match Arc::clone(&self.free).try_acquire_owned() {
             Ok(free) => free,
             Err(_) => {
                 if self.cleared.now() {
                     self.by_source.make_room();
                 }
-                let waiting = Some(Arc::clone(&self.free).acquire_owned()).filter(|_| !patience.is_zero())?;
-                tokio::time::timeout(patience, waiting).await.ok()?.ok()?
+                if max_wait.is_zero() {
+                    return None;
+                }
+                let waiting = Arc::clone(&self.free).acquire_owned();
+                tokio::time::timeout(max_wait, waiting).await.ok()?.ok()?
             }
         };
         let permit = self.by_source.take(source).ok()?;
@@ -134,7 +137,8 @@ impl Door {
         lane: Lane,
         permit: &ConnectionPermit,
     ) -> Result<Slot, Option<Deferral>> {
-        let (source, is_full) = (permit.source, permit.is_among_last(SPARE));
+        let source = permit.source;
+        let is_full = permit.is_among_last(SPARE);
         if is_full && lane != Lane::Operator && self.refused.now() {
             let full =
                 "the listener has reached limits.connections, or the source limits.connections_per_source";
@@ -147,14 +151,14 @@ impl Door {
                 let deferral = self.control.defer_node(is_full.then_some(Cause::Full).or(cause));
                 return slot.filter(|_| deferral.is_none()).ok_or(deferral);
             }
-            Lane::Operator => self.operators.take(source, PATIENCE).await,
+            Lane::Operator => self.operators.take(source, SLOT_WAIT).await,
             _ if is_full => None,
             Lane::Stream => {
                 self.streams
                     .take(source, self.streams.by_source.limits().handshake)
                     .await
             }
-            Lane::Unknown => self.nodes.take(source, PATIENCE).await,
+            Lane::Unknown => self.nodes.take(source, SLOT_WAIT).await,
         };
         slot.ok_or(None)
     }

@@ -35,9 +35,14 @@ impl Comparison {
             ));
         };
         let is_label = !key.starts_with(crate::facts::PREFIX) && !key.starts_with(crate::facts::BUNDLE);
-        let side = ["below", "equal to", "above"][(order as i8 + 1) as usize];
+        let side = match order {
+            Ordering::Less => "below",
+            Ordering::Equal => "equal to",
+            Ordering::Greater => "above",
+        };
         let numbers = |text: &str| text.split('-').next()?.parse::<Version>().ok();
-        if is_label && order.is_ne() && numbers(value).is_some_and(|it| Some(it) == numbers(bound)) {
+        if is_label && order.is_ne() && numbers(value).is_some_and(|version| Some(version) == numbers(bound))
+        {
             return Some(format!(
                 "a suffix after '-' marks a pre-release, so {key}={value} is {side} {bound}"
             ));

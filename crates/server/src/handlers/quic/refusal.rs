@@ -79,7 +79,13 @@ mod tests {
         };
         for length in 0..=u8::MAX {
             let whole = header(length);
-            let read = Refusal::of(&whole).map(|it| (it.version, it.to_server.len(), it.to_client.to_vec()));
+            let read = Refusal::of(&whole).map(|refusal| {
+                (
+                    refusal.version,
+                    refusal.to_server.len(),
+                    refusal.to_client.to_vec(),
+                )
+            });
             assert_eq!(read, (length <= 20).then(|| (1, length.into(), vec![8, 9])));
             assert!((0..whole.len()).all(|cut| Refusal::of(&whole[..cut]).is_none()));
         }

@@ -20,8 +20,8 @@ use crate::services::blobs::DIRECTORY;
 pub(super) fn by_holder(state: &dyn Read) -> Vec<MissingBlobs> {
     let mut holders = BTreeMap::<blobs::Holder, Vec<MissingBlob>>::new();
     for blob in blobs::list(state, None, usize::MAX) {
-        blobs::visit_references(state, blob.digest, &mut |it| {
-            holders.entry(it.holder).or_default().push(MissingBlob {
+        blobs::visit_references(state, blob.digest, &mut |reference| {
+            holders.entry(reference.holder).or_default().push(MissingBlob {
                 digest: blob.digest.to_string(),
                 size: blob.size,
             });
@@ -70,14 +70,14 @@ impl Found {
         Ok(())
     }
 
-    /// Decrypts the copies in `source` into the data directory `dir`. Without `keeps`, it only checks them.
+    /// Decrypts the copies in `source` into the data directory `dir`. Without `writes_files`, it only checks them.
     pub(super) fn take_from_store(
         &mut self,
         state: &dyn Read,
         source: &Source,
         ring: &Keyring,
         dir: &Path,
-        keeps: bool,
+        writes_files: bool,
     ) -> Result<(), Failure> {
         if self.digests.len() as u64 == blobs::totals(state).blobs {
             return Ok(());
@@ -96,7 +96,10 @@ impl Found {
             for kek in ring.keys() {
                 let name = blob_copies::name_of(&cluster_id, kek, blob.digest);
                 if stored.contains(&name) && !self.digests.contains(&blob.digest.to_string()) {
-                    self.note(blob.digest, decrypt(source, &name, &ring, &blob, dir, keeps));
+                    self.note(
+                        blob.digest,
+                        decrypt(source, &name, &ring, &blob, dir, writes_files),
+                    );
                     source.check_not_interrupted()?;
                 }
             }
@@ -142,7 +145,7 @@ fn decrypt(
     ring: &Keyring,
     blob: &blobs::Blob,
     dir: &Path,
-    keeps: bool,
+    writes_files: bool,
 ) -> anyhow::Result<()> {
     let reader = source.open(name, dir)?;
     let fill = |output: &mut dyn io::Write| {
@@ -151,7 +154,7 @@ fn decrypt(
         decrypted.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("{name} {error}")))?;
         output.check(blob.digest)
     };
-    if !keeps {
+    if !writes_files {
         return Ok(fill(&mut io::sink())?);
     }
     let directory = dir.join(DIRECTORY);

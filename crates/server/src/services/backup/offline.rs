@@ -76,8 +76,8 @@ fn source(file: &Path) -> String {
 /// Restores a backup. A dry run does the same in a temporary directory, and also verifies the journal.
 fn restore(file: PathBuf, ring: &Keyring, target: Target, sources: &Sources) -> Result<Restored, Failure> {
     if let Some(dir) = target.data_dir.clone() {
-        let folder = NewDataDir::make(&dir)?;
-        return folder.complete(restore_in(&dir, file, ring, target, sources)?);
+        let data_dir = NewDataDir::make(&dir)?;
+        return data_dir.complete(restore_in(&dir, file, ring, target, sources)?);
     }
     let scratch = Scratch::within(&std::env::temp_dir())?;
     Ok(Restored {
