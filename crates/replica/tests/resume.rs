@@ -254,7 +254,8 @@ fn origin() -> Option<wire::Origin> {
 
 /// The header of a snapshot that covers the log up to `index`.
 fn header(index: u64, resume: Option<&wire::SnapshotPosition>) -> Frame {
-    let (term, replica) = (99, 1);
+    let term = 99;
+    let replica = 1;
     Frame::Header(wire::SnapshotHeader {
         origin: origin(),
         vote: Some(wire::Vote {

@@ -34,7 +34,7 @@ fn script(world: &mut World, line: &str) {
 }
 
 fn has_changed(applied: &Applied) -> bool {
-    matches!(applied.reply, Ok(Reply::Counted(it)) if it.count > 0)
+    matches!(applied.reply, Ok(Reply::Counted(counted)) if counted.count > 0)
 }
 
 impl Fleet {
@@ -63,7 +63,7 @@ impl Fleet {
     fn history(&self) -> Vec<u32> {
         deployments::revisions(&self.world.state, "shop")
             .iter()
-            .map(|it| it.number)
+            .map(|revision| revision.number)
             .collect()
     }
 
@@ -107,7 +107,7 @@ fn revision_supersedes_one_that_waits_and_its_completion_ends_the_earlier_rollou
     fleet.by("ann", set("shop", "2"));
     fleet.by("ann", set("shop", "3"));
     assert_eq!(
-        [1, 2, 3].map(|it| fleet.state_of(it)),
+        [1, 2, 3].map(|number| fleet.state_of(number)),
         [State::Running, State::Failed, State::Running]
     );
     fleet.attach(0, &[]);
@@ -121,7 +121,7 @@ fn revision_supersedes_one_that_waits_and_its_completion_ends_the_earlier_rollou
 #[test]
 fn offline_nodes_are_no_evidence_for_completion() {
     let mut fleet = shops(3);
-    (0..3).for_each(|it| fleet.detach(it));
+    (0..3).for_each(|index| fleet.detach(index));
     let mut new = set("shop", "1");
     new.spec.pace.waves = vec![kit::rollouts::amount("1"), kit::rollouts::amount("3")];
     fleet.by("ann", new);
@@ -154,7 +154,7 @@ fn pause_holds_a_later_revision() {
     fleet.finish(&[0], Succeeded);
     fleet.by("root", change("pause", "shop"));
     fleet.by("ann", set("shop", "2"));
-    assert_eq!([1, 2].map(|it| fleet.state_of(it)), [State::Paused; 2]);
+    assert_eq!([1, 2].map(|number| fleet.state_of(number)), [State::Paused; 2]);
     assert_eq!(fleet.states(), "pending");
     fleet
         .world
@@ -218,7 +218,7 @@ fn entry_that_takes_the_authors_right_stops_the_revision_for_good() {
                 fleet.rotate();
             }
             let before = fleet.shop();
-            assert_eq!(before.latest, 1 + u32::from(is_rotated));
+            assert_eq!(before.latest, if is_rotated { 2 } else { 1 });
             script(&mut fleet.world, loss);
             assert_eq!(before.rollouts(&fleet.world.state), [], "{loss}");
             script(&mut fleet.world, regain);
@@ -262,7 +262,7 @@ fn rotation_keeps_the_author_and_the_pause_after_a_failure() {
     fleet.finish(&[0], Failed);
     let failed = fleet.it();
     fleet.rotate();
-    let [old, new] = [1, 2].map(|it| deployments::revision(&fleet.world.state, "shop", it).unwrap());
+    let [old, new] = [1, 2].map(|number| deployments::revision(&fleet.world.state, "shop", number).unwrap());
     assert_eq!((old.secrets[0].version, new.secrets[0].version), (1, 2));
     assert_eq!((new.author, fleet.it().owner), (old.author, failed.owner));
     assert_eq!(
@@ -342,7 +342,8 @@ fn repair_ignores_a_target_that_has_started_since_the_leader_looked() {
 
 #[test]
 fn history_is_bounded_but_keeps_the_completed_revision() {
-    let (mut fleet, last) = (shops(1), limits::REVISIONS + 5);
+    let mut fleet = shops(1);
+    let last = limits::REVISIONS + 5;
     fleet.by("ann", set("shop", "1"));
     fleet.finish(&[0], Succeeded);
     fleet.detach(0);
@@ -402,15 +403,16 @@ fn names_settings_rules_and_credentials_have_a_limited_size() {
             .insert("text".to_owned(), "x".repeat(limits::SPEC_BYTES / 2));
         let room = limits::SPEC_BYTES - prost::Message::encoded_len(&large.spec);
         *large.spec.settings.get_mut("text").unwrap() += &"x".repeat(room + excess);
-        let (mut rules, mut secrets) = (uploaded(&mut world, "4"), uploaded(&mut world, "5"));
+        let mut rules = uploaded(&mut world, "4");
+        let mut secrets = uploaded(&mut world, "5");
         rules.content.settings = "x".repeat(limits::RULES_BYTES + excess);
         secrets.content.secrets = (0..limits::CREDENTIALS + excess)
-            .map(|it| format!("s{it}"))
+            .map(|number| format!("s{number}"))
             .collect();
         let named = set(&"x".repeat(limits::NAME + excess), "1");
         let all: [Command; 4] = [named.into(), large.into(), rules.into(), secrets.into()];
         assert_eq!(
-            all.map(|it| world.run(operator("root"), it).reply.is_ok()),
+            all.map(|command| world.run(operator("root"), command).reply.is_ok()),
             [excess == 0; 4]
         );
     }
@@ -455,7 +457,8 @@ fn only_an_admins_enrolment_key_gives_a_guarded_label() {
             &mut world,
             &format!("root access.set_role name=ann role={used_as}"),
         );
-        let (enrol, till) = (keys::enrol(&mut world, "early", "till"), world.id("till"));
+        let enrol = keys::enrol(&mut world, "early", "till");
+        let till = world.id("till");
         world.accept(replica(1), enrol);
         if used_as == "operator" {
             assert_eq!(
@@ -495,7 +498,8 @@ fn only_an_admin_pairs_another_machine_as_a_device_with_a_guarded_label() {
 
 #[test]
 fn secrets_that_one_machine_could_both_match_are_refused() {
-    let (mut world, root) = (shops(0).world, || operator("root"));
+    let mut world = shops(0).world;
+    let root = || operator("root");
     world.accept(root(), secret(&world, "brno", "site=brno"));
     for labels in ["site=brno", "site=brno,role=till", "role=till"] {
         world.refuse("E2928", root(), secret(&world, "other", labels));
@@ -534,7 +538,7 @@ fn restore_pauses_a_deployment_and_its_later_revisions() {
     kit::backup::restore(&mut fleet.world, true);
     assert_ne!(fleet.shop().paused, "");
     fleet.by("restored", set("shop", "2"));
-    assert_eq!([1, 2].map(|it| fleet.state_of(it)), [State::Paused; 2]);
+    assert_eq!([1, 2].map(|number| fleet.state_of(number)), [State::Paused; 2]);
     fleet.by("restored", change("resume", "shop"));
     // The backup's revision must not set back the machines that wait for their wave.
     assert!(fleet.state_of(1) > State::Stopping && fleet.state_of(2) == State::Running);

@@ -19,7 +19,8 @@ fn stage() -> World {
 
 fn report(world: &mut World, facts: &[(&str, &str)], log: &str) {
     world.advance(MINUTE);
-    let (id, node) = (world.id("till"), world.node("till"));
+    let id = world.id("till");
+    let node = world.node("till");
     world.accept(node, fails(id, facts, log));
 }
 
@@ -148,7 +149,8 @@ fn failure_from_before_the_upgrade_enters_the_history() {
     let mut world = World::born();
     world.raise_level(6);
     world.pair("till");
-    let (id, node) = (world.id("till"), world.node("till"));
+    let id = world.id("till");
+    let node = world.node("till");
     let mut command = fails(id, &[("check.pos", "critical"), ("cause.pos", "refused")], "");
     command.excerpts.clear();
     world.accept(node, command);

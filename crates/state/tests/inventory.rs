@@ -23,7 +23,8 @@ fn stage(level: u32, names: &[&str]) -> World {
 
 /// A step later, a node gets a system, and uploads a list of this size.
 fn install(world: &mut World, name: &str, number: usize, size: usize) -> Id {
-    let (id, node) = (world.id(name), world.node(name));
+    let id = world.id(name);
+    let node = world.node(name);
     world.advance(STEP);
     world.accept(node.clone(), has_system(id, number));
     world.accept(node, upload(id, number, size));
@@ -32,7 +33,8 @@ fn install(world: &mut World, name: &str, number: usize, size: usize) -> Id {
 
 /// Gives a node a certificate that outlasts the history, and returns the node with it.
 fn renew_for_years(world: &mut World, name: &str) -> Actor {
-    let (device_id, node) = (world.id(name), world.node(name));
+    let device_id = world.id(name);
+    let node = world.node(name);
     let renew = identity::RenewCertificate {
         device_id,
         certificate: identity::NewCertificate {
@@ -84,9 +86,11 @@ fn equal_systems_are_stored_once_and_stay_in_the_history() {
 #[test]
 fn node_uploads_only_the_list_of_its_own_system() {
     let mut world = stage(7, &["a", "b"]);
-    let (a, node) = (world.id("a"), world.node("a"));
+    let a = world.id("a");
+    let node = world.node("a");
     world.accept(node, has_system(a, 1));
-    let (b, other) = (world.id("b"), world.node("b"));
+    let b = world.id("b");
+    let other = world.node("b");
     world.accept(other.clone(), upload(b, 1, 10));
     assert!(world.run(other, upload(a, 1, 10)).reply.is_err());
     assert!(inventory::is_wanted(&world.state, system(1)));
@@ -121,7 +125,8 @@ fn old_lists_expire_but_that_of_an_unchanged_node_never_does() {
     for (name, number) in [("a", 1), ("b", 1), ("a", 2), ("b", 2)] {
         install(&mut world, name, number, 10);
     }
-    let (id, node) = (world.id("a"), renew_for_years(&mut world, "a"));
+    let id = world.id("a");
+    let node = renew_for_years(&mut world, "a");
     let update = |world: &mut World, number| {
         world.advance(HOUR);
         world.accept(node.clone(), has_system(id, number));
@@ -168,7 +173,8 @@ fn full_inventory_gives_up_its_oldest_lists_and_moves_the_horizon() {
 #[test]
 fn released_level_keeps_no_history() {
     let mut world = stage(6, &["a"]);
-    let (id, node) = (world.id("a"), world.node("a"));
+    let id = world.id("a");
+    let node = world.node("a");
     world.accept(node.clone(), has_system(id, 1));
     assert_eq!(inventory::history_of(&world.state, id).changes, []);
     assert!(world.run(node, upload(id, 1, 10)).reply.is_err());

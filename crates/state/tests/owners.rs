@@ -50,14 +50,15 @@ fn revoke(world: &mut World, name: &str) -> Vec<String> {
     stopped
         .records
         .iter()
-        .map(|it| format!("{} {}", it.kind().outcome(), it.kind().as_str()))
+        .map(|record| format!("{} {}", record.kind().outcome(), record.kind().as_str()))
         .collect()
 }
 
 #[test]
 fn token_changes_only_the_versions_that_it_pushed() {
     let mut world = world();
-    let (root, ci) = (operator("root"), token(&mut world, "ci", Role::Operator));
+    let root = operator("root");
+    let ci = token(&mut world, "ci", Role::Operator);
     world.accept(root.clone(), commands::add_operator("bob", Role::Operator));
     for (who, label) in [(&root, "app@1"), (&ci, "app@2")] {
         let push = bundles::uploaded(&mut world, who, label, "a");
@@ -94,7 +95,7 @@ fn token_uses_only_its_own_uploads() {
     let may_use = |world: &World| {
         let who = callers
             .each_ref()
-            .map(|it| Principal::of(&world.state, it).unwrap());
+            .map(|caller| Principal::of(&world.state, caller).unwrap());
         who.map(|who| blobs::may_hold(&world.state, &who, digest))
     };
     assert_eq!(may_use(&world), [true, true, false]);
@@ -113,12 +114,12 @@ fn token_uses_only_its_own_uploads() {
 #[test]
 fn revoking_the_token_that_extended_a_key_suspends_the_key() {
     let mut world = world();
-    let (ci, admin) = (
-        token(&mut world, "ci", Role::Operator),
-        token(&mut world, "admin", Role::Admin),
-    );
+    let ci = token(&mut world, "ci", Role::Operator);
+    let admin = token(&mut world, "admin", Role::Admin);
     let mut create = |who: &Actor, name: &str| {
-        let (key_id, name, sealed) = (world.id(name), name.to_owned(), "sealed".into());
+        let key_id = world.id(name);
+        let name = name.to_owned();
+        let sealed = "sealed".into();
         world.accept(
             who.clone(),
             CreateKey {
@@ -135,7 +136,8 @@ fn revoking_the_token_that_extended_a_key_suspends_the_key() {
             ttl_ms: 0,
         }
     };
-    let (foreign, own) = (create(&operator("root"), "foreign"), create(&ci, "own"));
+    let foreign = create(&operator("root"), "foreign");
+    let own = create(&ci, "own");
     world.accept(ci.clone(), own);
     world.refuse("E2111", ci, foreign);
     world.accept(admin, foreign);

@@ -22,7 +22,7 @@ pub(crate) fn play(world: &mut World, script: &str) {
         let code = try_line(world, command)
             .reply
             .err()
-            .map(|it| format!("{:?}", it.kind()));
+            .map(|reject| format!("{:?}", reject.kind()));
         assert_eq!(code.unwrap_or_default(), expected, "{line}");
     }
 }
@@ -111,8 +111,8 @@ fn connection_ends_with_its_approval_or_its_approver() {
 fn ends(world: &World) -> Vec<String> {
     let rows = journal::last_rows(&world.state, 1_000)
         .into_iter()
-        .filter(|it| it.action == "stream.closed");
-    rows.map(|it| it.detail("reason").to_owned()).collect()
+        .filter(|row| row.action == "stream.closed");
+    rows.map(|row| row.detail("reason").to_owned()).collect()
 }
 
 #[test]

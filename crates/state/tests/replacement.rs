@@ -82,7 +82,7 @@ fn successor_gets_the_name_labels_team_overrides_and_schedules_in_one_entry() {
         Vec::from_iter(
             schedules::of_device(&world.state, id)
                 .into_iter()
-                .map(|it| it.name),
+                .map(|schedule| schedule.name),
         )
     };
     assert_eq!(
@@ -91,7 +91,7 @@ fn successor_gets_the_name_labels_team_overrides_and_schedules_in_one_entry() {
     );
 
     let again = world.accept(operator("root"), replace(old, new));
-    assert!(matches!(again.reply, Ok(Reply::Revoked(it)) if it.already) && again.rows.is_empty());
+    assert!(matches!(again.reply, Ok(Reply::Revoked(revoked)) if revoked.already) && again.rows.is_empty());
     // The file that names the machine still describes the deployment.
     assert!(world.accept(operator("root"), with_override(new)).rows.is_empty());
 }

@@ -94,9 +94,10 @@ fn lens_hides_the_records_and_counts_of_other_teams() {
                   sue dispatch.submit id=foreign device=n1 capability=echo";
     play(&mut fleet.world, script);
     fleet.start("echo", Pace::unlimited());
-    let (own, foreign) = (fleet.world.id("own"), fleet.world.id("foreign"));
+    let own = fleet.world.id("own");
+    let foreign = fleet.world.id("foreign");
     let lens = Lens::new(fleet.world.state.clone(), of("north").unwrap());
-    let shown = Vec::from_iter(nodes::nodes(&lens, None, 10).iter().map(|it| it.device_id));
+    let shown = Vec::from_iter(nodes::nodes(&lens, None, 10).iter().map(|node| node.device_id));
     assert_eq!(shown, [fleet.device(0)]);
     assert!(dispatch::dispatch(&lens, own).is_some() && dispatch::dispatch(&lens, foreign).is_none());
     // The admin's rollout has a job on `n0` too, but belongs to the cluster.
@@ -115,7 +116,8 @@ fn work_stops_for_good_when_its_maker_loses_the_team_or_its_machine_leaves() {
             ["root teams.assign team=south", "root teams.assign team=north"],
             ["root teams.assign team=", "root teams.assign team=north"],
         ] {
-            let (mut world, case) = (base.clone(), format!("{kind:?} after {loss}"));
+            let mut world = base.clone();
+            let case = format!("{kind:?} after {loss}");
             let id = make(&mut world, "tim", kind);
             let wider = play(&mut world, "root teams.restrict team=north,south,west").unwrap();
             assert!(listed(&wider).is_empty() && is_live(&mut world, kind), "{case}");
@@ -140,7 +142,8 @@ fn move_leaves_the_work_of_those_who_still_reach_the_machine() {
             []
         );
         assert!(is_live(&mut world, Kind::Job));
-        let (job, lens) = (world.id("it"), Lens::new(world.state, of("south").unwrap()));
+        let job = world.id("it");
+        let lens = Lens::new(world.state, of("south").unwrap());
         assert!(
             dispatch::dispatch(&lens, job).is_none(),
             "the new team reads no earlier job"
@@ -225,7 +228,8 @@ fn machine_joins_the_team_of_its_key_and_is_not_revoked_with_it_after_a_move() {
     world.refuse("E3102", operator("tim"), key.clone());
     key.team = "north".to_owned();
     world.accept(operator("tim"), key.clone());
-    (key.key_id, key.team) = (world.id("second"), "south".to_owned());
+    key.key_id = world.id("second");
+    key.team = "south".to_owned();
     world.refuse("E3105", operator("sue"), key);
     let enrol = keys::enrol(&mut world, "tills", "till");
     world.accept(replica(1), enrol);
@@ -271,7 +275,7 @@ fn narrowed_token_cannot_use_the_files_of_another_teams_bundle() {
             ..Default::default()
         };
         let reply = world.run(with_token("ann", team), removal).reply;
-        assert_eq!(reply.is_err_and(|it| it.code() == not_uploaded), is_known);
+        assert_eq!(reply.is_err_and(|reject| reject.code() == not_uploaded), is_known);
     }
 }
 
@@ -279,7 +283,8 @@ fn narrowed_token_cannot_use_the_files_of_another_teams_bundle() {
 fn deployment_of_a_team_gets_only_the_secrets_of_that_team() {
     let mut fleet = regions();
     fleet.offer(INSTALL);
-    let (north, world) = (fleet.device(0), &mut fleet.world);
+    let north = fleet.device(0);
+    let world = &mut fleet.world;
     push(world, "1");
     for team in ["north", "south"] {
         let mut secret = secret(world, team, &format!("site={team}"));
@@ -293,7 +298,7 @@ fn deployment_of_a_team_gets_only_the_secrets_of_that_team() {
     world.accept(operator("tim"), new.clone());
     let pinned = deployments::revision(&world.state, "shop", 1).unwrap().secrets;
     assert_eq!(
-        Vec::from_iter(pinned.iter().map(|it| it.name.as_str())),
+        Vec::from_iter(pinned.iter().map(|secret| secret.name.as_str())),
         ["north"]
     );
     new.spec.teams = of("south");

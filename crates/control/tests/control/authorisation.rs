@@ -157,7 +157,8 @@ async fn push_and_upload(cluster: &Cluster, ann: &palyra_state::Actor) {
         size: 1,
     };
     for bytes in [UPLOAD, b"head", b"files"] {
-        let (digest, holder) = (Digest::of(bytes), Holder::Upload("ann".to_owned()));
+        let digest = Digest::of(bytes);
+        let holder = Holder::Upload("ann".to_owned());
         propose(
             &cluster.replica,
             ann.clone(),
@@ -190,11 +191,12 @@ async fn skipped(cluster: &Cluster, change: DeploymentChange) -> Vec<String> {
     assert!(change.changed);
     let id: Id = id_of(&change.deployment.unwrap().rollout);
     until(&cluster.replica, |view| {
-        rollouts::rollout(view, id).is_some_and(|it| it.has_begun && it.counts.skipped == it.counts.total())
+        rollouts::rollout(view, id)
+            .is_some_and(|rollout| rollout.has_begun && rollout.counts.skipped == rollout.counts.total())
     })
     .await;
     let targets = rollouts::targets(&cluster.replica.view(), id, None, usize::MAX);
-    let mut reasons = Vec::from_iter(targets.into_iter().map(|it| it.reason));
+    let mut reasons = Vec::from_iter(targets.into_iter().map(|target| target.reason));
     reasons.dedup();
     reasons
 }
@@ -232,7 +234,8 @@ impl Scene {
 
     async fn new() -> Scene {
         let (cluster, agents) = fleet(&["a", "a"]).await;
-        let (control, ann) = (&cluster.control, add(&cluster, "ann", "operator").await);
+        let control = &cluster.control;
+        let ann = add(&cluster, "ann", "operator").await;
         let caller = control.admit_operator(&ann, permissions::JOBS).unwrap();
         let provider = request!(
             model::v1::SetProviderRequest,
@@ -247,7 +250,8 @@ impl Scene {
             .start_rollout(&caller, request!(StartRolloutRequest, name = "r", spec = spec))
             .await
             .unwrap();
-        let (job, first, _) = futures::future::select_all(agents.iter().map(|it| Box::pin(it.job()))).await;
+        let (job, first, _) =
+            futures::future::select_all(agents.iter().map(|agent| Box::pin(agent.job()))).await;
         agents[first].finish(&job, "failed").await;
         let create = CreateScheduleRequest {
             rollout: Some(all()),
@@ -295,7 +299,8 @@ impl Scene {
     }
 
     async fn replace_ann(&self) -> PeerIdentity {
-        let (control, root) = (&self.cluster.control, self.cluster.operator());
+        let control = &self.cluster.control;
+        let root = self.cluster.operator();
         soon(control.remove_operator(&root, request!(RemoveOperatorRequest, name = "ann")))
             .await
             .unwrap();
@@ -318,7 +323,7 @@ impl Scene {
                 let is_denied = groups(&self.cluster, "new")
                     .await
                     .iter()
-                    .all(|it| it.starts_with("skipped/denied"));
+                    .all(|outcome| outcome.starts_with("skipped/denied"));
                 if is_denied {
                     Err("E0220".to_owned())
                 } else {
@@ -369,16 +374,14 @@ async fn try_call(path: &str, verb: &str, request: &[u8]) {
         }
         let reply = scene.call(path, caller, request).await.unwrap();
         let (enforced, pending) = match path.rsplit('/').next().unwrap() {
-            "RevokeDevice" => {
-                node::v1::RevokeDeviceResponse::decode(&*reply).map(|it| (it.enforced, it.pending))
-            }
-            "RemoveDevice" => {
-                node::v1::RemoveDeviceResponse::decode(&*reply).map(|it| (it.enforced, it.pending))
-            }
-            "ReplaceDevice" => {
-                node::v1::ReplaceDeviceResponse::decode(&*reply).map(|it| (it.enforced, it.pending))
-            }
-            _ => enrolment::v1::RevokeKeyResponse::decode(&*reply).map(|it| (it.enforced, it.pending)),
+            "RevokeDevice" => node::v1::RevokeDeviceResponse::decode(&*reply)
+                .map(|response| (response.enforced, response.pending)),
+            "RemoveDevice" => node::v1::RemoveDeviceResponse::decode(&*reply)
+                .map(|response| (response.enforced, response.pending)),
+            "ReplaceDevice" => node::v1::ReplaceDeviceResponse::decode(&*reply)
+                .map(|response| (response.enforced, response.pending)),
+            _ => enrolment::v1::RevokeKeyResponse::decode(&*reply)
+                .map(|response| (response.enforced, response.pending)),
         }
         .unwrap();
         return assert_eq!((enforced, pending), (vec![1], vec![]), "{path}");

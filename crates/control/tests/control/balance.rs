@@ -16,14 +16,16 @@ async fn node_moves_only_where_it_was_asked_to_and_not_if_it_got_a_job_meanwhile
         balance_slack: 0,
         ..Limits::default()
     };
-    let (cluster, mut nodes) = (Cluster::found_with(timings, limits).await, Vec::new());
+    let cluster = Cluster::found_with(timings, limits).await;
+    let mut nodes = Vec::new();
     for number in 0..6 {
         let node = cluster.node(&format!("m{number}")).await;
         nodes.push((node.attach(&cluster, &[]).await.unwrap(), node));
     }
     let _other = cluster.join("r2").await;
     let moves = async |number: usize, to| {
-        let ((session, node), before) = (&nodes[number], cluster.control.arrival_counts().2);
+        let (session, node) = &nodes[number];
+        let before = cluster.control.arrival_counts().2;
         let device = node.device_id.to_string();
         let ready = session.receive(node.peer(), &device, Inbound::MoveReady(to));
         ready.await.unwrap();

@@ -9,7 +9,8 @@ use crate::rollouts_support::{fleet, register};
 
 async fn steady_and_flapping(count: usize) {
     let (cluster, _) = fleet(&[]).await;
-    let (control, mut nodes) = (&cluster.control, Vec::new());
+    let control = &cluster.control;
+    let mut nodes = Vec::new();
     for number in 0..count {
         let machine = cluster.node(&format!("n{number}")).await;
         register(&cluster, &machine, "a").await;
@@ -22,20 +23,23 @@ async fn steady_and_flapping(count: usize) {
     let index = async || list(String::new()).await.read.unwrap().index;
     // Returns the number of log entries, and of the reports that were accepted.
     let report = async |nodes: &[palyra_control::Caller], states: &[&str]| {
-        let (before, mut accepted) = (index().await, 0);
+        let before = index().await;
+        let mut accepted = 0;
         for state in states {
             let facts = || [("check.disk".to_owned(), (*state).to_owned())].into();
             let all =
-                futures::future::join_all(nodes.iter().map(|it| control.report_facts(it, facts()))).await;
+                futures::future::join_all(nodes.iter().map(|node| control.report_facts(node, facts()))).await;
             accepted += all.iter().flatten().count() as u64;
         }
         (index().await - before, accepted)
     };
     assert_eq!(report(&nodes, &["warning"]).await.1, count as u64);
-    let (mut after, mut found) = (String::new(), 0);
+    let mut after = String::new();
+    let mut found = 0;
     while found == 0 || !after.is_empty() {
         let page = list(after).await;
-        (after, found) = (page.page.unwrap().next, found + page.checks.len());
+        after = page.page.unwrap().next;
+        found += page.checks.len();
     }
     assert_eq!(found, count);
 

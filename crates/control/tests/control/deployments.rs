@@ -36,7 +36,9 @@ pub(crate) async fn shops(credentials: &[&str]) -> Cluster {
         let mut push = crate::kit::bundles::push(bundle, "a");
         push.content.secrets = credentials.iter().map(ToString::to_string).collect();
         for part in [&push.content.head, &push.content.archives[0]] {
-            let (digest, size, holder) = (part.digest, part.size, Holder::Upload("root".to_owned()));
+            let digest = part.digest;
+            let size = part.size;
+            let holder = Holder::Upload("root".to_owned());
             propose(
                 &cluster.replica,
                 cluster.root(),
@@ -118,11 +120,9 @@ fn version(job: &Assignment) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn value_of_a_secret_is_only_in_the_assignment_of_a_matching_node() {
     let cluster = shops(&["password"]).await;
-    let (brno, oslo, rome) = (
-        join(&cluster, "brno").await,
-        join(&cluster, "oslo").await,
-        join(&cluster, "rome").await,
-    );
+    let brno = join(&cluster, "brno").await;
+    let oslo = join(&cluster, "oslo").await;
+    let rome = join(&cluster, "rome").await;
     bind(&cluster, "brno").await;
     bind(&cluster, "oslo").await;
     let rollout = deploy(&cluster, "shop@1", "3").await;
@@ -176,7 +176,8 @@ async fn job_that_is_delivered_again_after_a_relabel_has_no_value() {
 async fn node_that_may_no_longer_have_a_secret_is_told_to_forget_it_now_and_at_each_attach() {
     for is_removed in [false, true] {
         let cluster = shops(&["password"]).await;
-        let (control, agent) = (&cluster.control, join(&cluster, "brno").await);
+        let control = &cluster.control;
+        let agent = join(&cluster, "brno").await;
         bind(&cluster, "brno").await;
         deploy(&cluster, "shop@1", "1").await;
         let source = delivery(&agent.job().await).config.secrets["password"].clone();
@@ -232,7 +233,7 @@ async fn late_node_gets_the_completed_revision_in_an_early_wave_and_only_the_lat
     early.finish(&last_wave, "succeeded").await;
     completed(&cluster, 2).await;
     let skipped = rollouts::target(&cluster.replica.view(), earlier, late.machine.device_id);
-    assert_eq!(skipped.map_or(0, |it| it.tries), 0);
+    assert_eq!(skipped.map_or(0, |target| target.tries), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -244,8 +245,9 @@ async fn applied_deployment_equals_its_export_and_can_be_pruned() {
         actions(&apply(&cluster, &wanted).await),
         ["create deployment shop"]
     );
-    let (before, mut exported) = (all(), export(&cluster).await);
-    exported.retain(|it| matches!(it, Spec::Deployment(_)));
+    let before = all();
+    let mut exported = export(&cluster).await;
+    exported.retain(|spec| matches!(spec, Spec::Deployment(_)));
     assert_eq!((before.len(), exported.len()), (1, 1));
     for specs in [&wanted[..], &exported] {
         apply(&cluster, specs).await;

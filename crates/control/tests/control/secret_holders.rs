@@ -88,7 +88,8 @@ fn rotation() -> wire::SetSecretRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotating_and_destroying_name_the_holders_that_a_removed_deployment_left() {
     let (cluster, _agents) = delivered().await;
-    let (control, admin) = (&cluster.control, cluster.operator());
+    let control = &cluster.control;
+    let admin = cluster.operator();
     assert_ne!(describe(&cluster).await.secret.unwrap().last_used_at_ms, 0);
     let rows = journal::last_rows(&cluster.replica.view(), usize::MAX);
     assert!(rows.iter().any(|row| row.action == "secret.delivered"));
@@ -143,7 +144,8 @@ async fn node_may_hold_a_secret_until_it_reports_and_deleted_versions_are_listed
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn warnings_distinguish_updated_offline_and_revoked_holders() {
     let (cluster, [a, b]) = delivered().await;
-    let (control, admin) = (&cluster.control, cluster.operator());
+    let control = &cluster.control;
+    let admin = cluster.operator();
     assert_eq!(dry_run(&cluster, Change::Secret(rotation())).await, [""; 0]);
     let destroy = request!(wire::DestroySecretVersionRequest, name = "brno", version = 1);
     assert_eq!(

@@ -46,7 +46,8 @@ pub fn step(world: &mut World, chance: u8) {
         return;
     }
     let name = format!("n{}", chance % 4);
-    let (device_id, node) = (world.id(&name), world.node(&name));
+    let device_id = world.id(&name);
+    let node = world.node(&name);
     let number = world.index as usize % 3;
     if chance < 80 {
         world.run(node.clone(), has_system(device_id, number));

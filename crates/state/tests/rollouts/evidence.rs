@@ -9,12 +9,13 @@ use super::{Fleet, pace};
 use crate::kit::rollouts::{self as kit, amount};
 use crate::kit::{commands, operator};
 
-fn canary(it: &mut Pace) {
-    (it.waves, it.max_failures) = (vec![amount("1")], Some(amount("0")));
+fn canary(pace: &mut Pace) {
+    pace.waves = vec![amount("1")];
+    pace.max_failures = Some(amount("0"));
 }
 
-fn one_per_site(it: &mut Pace) {
-    it.per_label = Some(PerLabel {
+fn one_per_site(pace: &mut Pace) {
+    pace.per_label = Some(PerLabel {
         key: "site".to_owned(),
         limit: 1,
     });
@@ -47,7 +48,10 @@ fn retried_failure_holds_back_new_targets_until_it_succeeds() {
     let mut fleet = Fleet::of(3);
     fleet.start(
         "echo",
-        pace(|it| (it.max_in_flight, it.max_failures) = (1, Some(amount("0")))),
+        pace(|pace| {
+            pace.max_in_flight = 1;
+            pace.max_failures = Some(amount("0"));
+        }),
     );
     fleet.finish(&[0], Outcome::Failed);
     fleet.wait(DAY);
@@ -130,7 +134,8 @@ fn cancelled_target_is_unknown_if_the_lost_cluster_may_have_run_it() {
 
 #[test]
 fn journal_names_every_node_with_its_outcome_in_batched_rows() {
-    let (mut fleet, size) = (Fleet::of(0), ROW_DEVICES + 2);
+    let mut fleet = Fleet::of(0);
+    let size = ROW_DEVICES + 2;
     fleet.world.checked = false;
     fleet.grow(size);
     fleet.start("pay", Pace::unlimited());

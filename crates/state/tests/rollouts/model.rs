@@ -76,7 +76,7 @@ struct Model {
 
 impl Model {
     fn count(&self, holds: impl Fn(&Machine) -> bool) -> u32 {
-        self.machines.iter().filter(|it| holds(it)).count() as u32
+        self.machines.iter().filter(|machine| holds(machine)).count() as u32
     }
 
     fn wave_end(&self) -> u32 {
@@ -92,9 +92,9 @@ impl Model {
             })
     }
 
-    fn may_start(&self, it: &Machine) -> bool {
-        let at_site = self.count(|other| other.is_out_of_service() && other.place == it.site);
-        (it.phase, it.is_offline, it.is_cordoned) == (Phase::Pending, false, false)
+    fn may_start(&self, machine: &Machine) -> bool {
+        let at_site = self.count(|other| other.is_out_of_service() && other.place == machine.site);
+        (machine.phase, machine.is_offline, machine.is_cordoned) == (Phase::Pending, false, false)
             && !(self.is_paused || self.is_finished)
             && self.count(Machine::is_out_of_service) < self.pace.max_in_flight
             && self
@@ -102,26 +102,28 @@ impl Model {
                 .per_label
                 .as_ref()
                 .is_none_or(|limit| at_site < limit.limit)
-            && self.count(|it| it.fills_wave) < self.wave_end()
-            && (it.tries > 0 || !self.exceeds_threshold(self.count(|it| it.owes)))
+            && self.count(|machine| machine.fills_wave) < self.wave_end()
+            && (machine.tries > 0 || !self.exceeds_threshold(self.count(|machine| machine.owes)))
     }
 
     fn check_threshold(&mut self) {
-        let failures = self.count(|it| it.owes && matches!(it.phase, Phase::Failed | Phase::Skipped));
+        let failures =
+            self.count(|machine| machine.owes && matches!(machine.phase, Phase::Failed | Phase::Skipped));
         self.is_paused |= self.exceeds_threshold(failures) && !self.is_finished;
     }
 
     /// Passes waves and finishes. A rollout that waits for missing nodes stays in its wave.
     fn progress(&mut self, awaits_nodes: bool) {
         self.check_threshold();
-        let is_busy = |it: &Machine| it.is_running() || it.silent_at.or(it.settles_at).is_some();
+        let is_busy =
+            |machine: &Machine| machine.is_running() || machine.silent_at.or(machine.settles_at).is_some();
         if self.count(is_busy) > 0 || self.now < self.soak_until {
             return;
         }
-        self.is_finished |= self.count(|it| it.phase == Phase::Pending) == 0;
+        self.is_finished |= self.count(|machine| machine.phase == Phase::Pending) == 0;
         while !(self.is_paused || self.is_finished || awaits_nodes)
             && (self.wave as usize) < self.pace.waves.len()
-            && self.count(|it| it.fills_wave) >= self.wave_end()
+            && self.count(|machine| machine.fills_wave) >= self.wave_end()
         {
             self.wave += 1;
         }
@@ -129,24 +131,29 @@ impl Model {
 
     fn end(&mut self, at: usize, phase: Phase) {
         let is_limited = self.pace.per_label.is_some() || self.pace.max_in_flight < NODES as u32;
-        let has_pending = self.count(|it| it.phase == Phase::Pending) > 0;
+        let has_pending = self.count(|machine| machine.phase == Phase::Pending) > 0;
         let settles = is_limited && has_pending && self.pace.soak_ms > 0 && self.pace.check.is_empty();
-        let it = &mut self.machines[at];
-        (it.phase, it.owes, it.ended_at, it.silent_at) = (phase, phase == Phase::Failed, self.now, None);
-        it.is_missing = it.has_run.0 && it.is_offline;
+        let machine = &mut self.machines[at];
+        machine.phase = phase;
+        machine.owes = phase == Phase::Failed;
+        machine.ended_at = self.now;
+        machine.silent_at = None;
+        machine.is_missing = machine.has_run.0 && machine.is_offline;
         let settle = self.pace.soak_ms.min(limits::SETTLE);
-        it.settles_at = (settles && it.has_run.0 && !it.is_offline).then_some(self.now + settle);
+        machine.settles_at =
+            (settles && machine.has_run.0 && !machine.is_offline).then_some(self.now + settle);
     }
 
     /// Ends a job or check with this outcome; `None` if the node reported none.
     fn finish(&mut self, at: usize, outcome: Option<Outcome>, is_unchanged: bool) {
-        let (it, has_succeeded) = (&mut self.machines[at], outcome == Some(Outcome::Succeeded));
-        if it.phase == Phase::Job {
-            it.has_run.0 = outcome != Some(Outcome::Rejected);
-            it.has_run.1 |= it.has_run.0;
-            it.fills_wave = outcome == Some(Outcome::Failed) || (has_succeeded && !is_unchanged);
+        let machine = &mut self.machines[at];
+        let has_succeeded = outcome == Some(Outcome::Succeeded);
+        if machine.phase == Phase::Job {
+            machine.has_run.0 = outcome != Some(Outcome::Rejected);
+            machine.has_run.1 |= machine.has_run.0;
+            machine.fills_wave = outcome == Some(Outcome::Failed) || (has_succeeded && !is_unchanged);
             if has_succeeded && !self.pace.check.is_empty() {
-                it.phase = Phase::Check;
+                machine.phase = Phase::Check;
                 return;
             } else if has_succeeded && !is_unchanged {
                 self.soak_until = self.now + self.pace.soak_ms;
@@ -163,35 +170,39 @@ impl Model {
     }
 
     fn detach(&mut self, at: usize) {
-        let it = &mut self.machines[at];
-        it.is_offline = true;
-        let is_recent = self.now <= it.ended_at + self.pace.soak_ms + limits::WATCH;
-        let has_ended = matches!(it.phase, Phase::Succeeded | Phase::Failed);
-        if has_ended && it.has_run.0 && is_recent && !self.is_finished {
-            (it.is_missing, it.place, it.settles_at) = (true, it.site, None);
+        let machine = &mut self.machines[at];
+        machine.is_offline = true;
+        let is_recent = self.now <= machine.ended_at + self.pace.soak_ms + limits::WATCH;
+        let has_ended = matches!(machine.phase, Phase::Succeeded | Phase::Failed);
+        if has_ended && machine.has_run.0 && is_recent && !self.is_finished {
+            machine.is_missing = true;
+            machine.place = machine.site;
+            machine.settles_at = None;
         }
-        if it.phase == Phase::Check || (it.phase == Phase::Succeeded && it.is_missing) {
-            it.silent_at = Some(self.now + self.pace.silence_ms);
+        if machine.phase == Phase::Check || (machine.phase == Phase::Succeeded && machine.is_missing) {
+            machine.silent_at = Some(self.now + self.pace.silence_ms);
         }
     }
 
     fn attach(&mut self, at: usize) {
-        let it = &mut self.machines[at];
-        (it.is_offline, it.silent_at) = (false, None);
+        let machine = &mut self.machines[at];
+        machine.is_offline = false;
+        machine.silent_at = None;
         // A finished rollout does not follow its nodes, so a retry looks again.
-        it.is_missing &= self.is_finished;
+        machine.is_missing &= self.is_finished;
     }
 
     fn revoke(&mut self, at: usize) {
-        let it = &mut self.machines[at];
-        (it.is_revoked, it.is_offline) = (true, true);
-        match it.phase {
+        let machine = &mut self.machines[at];
+        machine.is_revoked = true;
+        machine.is_offline = true;
+        match machine.phase {
             _ if self.is_finished => return,
-            Phase::Pending => it.phase = Phase::Skipped,
+            Phase::Pending => machine.phase = Phase::Skipped,
             Phase::Job | Phase::Check => self.finish(at, None, false),
-            Phase::Succeeded if it.silent_at.is_some() => self.end(at, Phase::Failed),
-            Phase::Succeeded => it.settles_at = None,
-            _ if !it.is_missing => return,
+            Phase::Succeeded if machine.silent_at.is_some() => self.end(at, Phase::Failed),
+            Phase::Succeeded => machine.settles_at = None,
+            _ if !machine.is_missing => return,
             _ => {}
         }
         self.machines[at].is_missing = false;
@@ -199,9 +210,10 @@ impl Model {
 
     fn expire_timers(&mut self) {
         for at in 0..NODES {
-            let (now, it) = (self.now, &mut self.machines[at]);
-            it.settles_at.take_if(|due| *due <= now);
-            if it.silent_at.is_some_and(|due| due <= now) {
+            let now = self.now;
+            let machine = &mut self.machines[at];
+            machine.settles_at.take_if(|due| *due <= now);
+            if machine.silent_at.is_some_and(|due| due <= now) {
                 self.end(at, Phase::Failed);
             }
         }
@@ -209,19 +221,23 @@ impl Model {
 
     fn resume(&mut self) {
         self.is_paused = false;
-        for it in &mut self.machines {
-            it.owes = false;
-            it.is_missing &= it.silent_at.is_some();
+        for machine in &mut self.machines {
+            machine.owes = false;
+            machine.is_missing &= machine.silent_at.is_some();
         }
     }
 
     fn retry(&mut self) {
-        (self.is_paused, self.is_finished) = (false, false);
-        for it in &mut self.machines {
-            it.is_missing &= it.is_offline && !it.is_revoked;
-            let is_spent = it.is_revoked || (self.is_once && it.has_run.1);
-            if matches!(it.phase, Phase::Failed | Phase::Skipped) && !is_spent {
-                (it.phase, it.fills_wave, it.has_run.0, it.settles_at) = (Phase::Pending, false, false, None);
+        self.is_paused = false;
+        self.is_finished = false;
+        for machine in &mut self.machines {
+            machine.is_missing &= machine.is_offline && !machine.is_revoked;
+            let is_spent = machine.is_revoked || (self.is_once && machine.has_run.1);
+            if matches!(machine.phase, Phase::Failed | Phase::Skipped) && !is_spent {
+                machine.phase = Phase::Pending;
+                machine.fills_wave = false;
+                machine.has_run.0 = false;
+                machine.settles_at = None;
             }
         }
     }
@@ -261,7 +277,8 @@ impl History {
             hours: None,
         };
         let capability = self.pick(&["pay", "bundle.install", "bundle.install"]);
-        (self.model.pace, self.model.is_once) = (pace.clone(), capability == "pay");
+        self.model.pace = pace.clone();
+        self.model.is_once = capability == "pay";
         self.fleet.start(capability, pace);
     }
 
@@ -272,7 +289,8 @@ impl History {
 
     fn step(&mut self) {
         let at = self.random.next_u32() as usize % NODES;
-        let (machine, device_id) = (self.model.machines[at].clone(), self.fleet.device(at));
+        let machine = self.model.machines[at].clone();
+        let device_id = self.fleet.device(at);
         match self.random.next_u32() % 40 {
             0..3 => self.wait(),
             3..6 => self.command(),
@@ -308,11 +326,12 @@ impl History {
                 self.fleet.world.accept(operator("root"), command);
             }
             15 => {
-                let it = &mut self.model.machines[at];
-                (it.site, it.was_relabelled) = (1 - it.site, true);
+                let relabelled = &mut self.model.machines[at];
+                relabelled.site = 1 - relabelled.site;
+                relabelled.was_relabelled = true;
                 self.fleet.world.accept(
                     operator("root"),
-                    labels::label(device_id, &format!("site=s{}", it.site)),
+                    labels::label(device_id, &format!("site=s{}", relabelled.site)),
                 );
             }
             16 if self.pick(&[true, false]) => {
@@ -362,10 +381,8 @@ impl History {
     }
 
     fn command(&mut self) {
-        let (verb, state) = (
-            self.pick(&["pause", "resume", "resume", "retry", "retry"]),
-            self.fleet.it().state(),
-        );
+        let verb = self.pick(&["pause", "resume", "resume", "retry", "retry"]);
+        let state = self.fleet.it().state();
         let command = kit::command(&mut self.fleet.world, verb);
         match (
             verb,
@@ -380,17 +397,21 @@ impl History {
 
     /// Checks the starts and skips since the last step, and then the states.
     fn compare(&mut self) {
-        let (it, model) = (self.fleet.it(), &mut self.model);
+        let rollout = self.fleet.it();
+        let model = &mut self.model;
         let targets = Vec::from_iter((0..NODES).map(|at| self.fleet.target(at)));
         let is_new = |model: &Model, at: usize| targets[at].tries > model.machines[at].tries;
-        model.progress(it.awaits_nodes);
+        model.progress(rollout.awaits_nodes);
         for at in Vec::from_iter((0..NODES).filter(|at| is_new(model, *at))) {
             assert!(
                 model.may_start(&model.machines[at]),
                 "n{at} may not start: {model:#?}"
             );
-            let it = &mut model.machines[at];
-            (it.phase, it.place, it.fills_wave, it.tries) = (Phase::Job, it.site, true, it.tries + 1);
+            let machine = &mut model.machines[at];
+            machine.phase = Phase::Job;
+            machine.place = machine.site;
+            machine.fills_wave = true;
+            machine.tries += 1;
         }
         for (machine, target) in model.machines.iter_mut().zip(&targets) {
             if (machine.phase, machine.is_cordoned, target.state())
@@ -399,33 +420,33 @@ impl History {
                 machine.phase = Phase::Skipped;
             }
         }
-        model.progress(it.awaits_nodes);
+        model.progress(rollout.awaits_nodes);
         // A finished rollout has no places.
-        let is_open = it.state().is_open();
+        let is_open = rollout.state().is_open();
         let expected = model
             .machines
             .iter()
-            .map(|it| (it.phase, it.is_missing && is_open));
-        let found = targets.iter().map(|it| {
-            let phase = match it.state() {
+            .map(|machine| (machine.phase, machine.is_missing && is_open));
+        let found = targets.iter().map(|target| {
+            let phase = match target.state() {
                 TargetState::Pending => Phase::Pending,
-                TargetState::Running if it.reason.is_empty() => Phase::Job,
+                TargetState::Running if target.reason.is_empty() => Phase::Job,
                 TargetState::Running => Phase::Check,
                 TargetState::Succeeded => Phase::Succeeded,
                 TargetState::Failed | TargetState::Unknown => Phase::Failed,
                 TargetState::Skipped => Phase::Skipped,
             };
-            (phase, it.is_missing && is_open)
+            (phase, target.is_missing && is_open)
         });
         assert_eq!(Vec::from_iter(found), Vec::from_iter(expected), "{model:#?}");
-        let is_paused = it.state() == State::Paused && !it.awaits_nodes;
+        let is_paused = rollout.state() == State::Paused && !rollout.awaits_nodes;
         let expected = (model.is_finished, model.is_paused && !model.is_finished);
-        assert_eq!((!is_open, is_paused), expected, "{it:#?} {model:#?}");
+        assert_eq!((!is_open, is_paused), expected, "{rollout:#?} {model:#?}");
         let idle = model
             .machines
             .iter()
-            .position(|it| model.may_start(it) && !it.was_relabelled);
-        assert_eq!(idle, None, "this machine could start: {it:#?} {model:#?}");
+            .position(|machine| model.may_start(machine) && !machine.was_relabelled);
+        assert_eq!(idle, None, "this machine could start: {rollout:#?} {model:#?}");
     }
 }
 

@@ -21,7 +21,8 @@ impl Fleet {
     }
 
     fn tell_one(&mut self, verb: &str, rollout_id: Id) {
-        let (reason, policy_decision) = (String::new(), None);
+        let reason = String::new();
+        let policy_decision = None;
         let command: Command = match verb {
             "pause" => Pause { rollout_id, reason }.into(),
             "cancel" => Cancel { rollout_id, reason }.into(),
@@ -89,7 +90,10 @@ fn paused_rollout_neither_blocks_a_newer_one_nor_undoes_it() {
     let mut fleet = Fleet::of(2);
     let old = fleet.change(
         1,
-        pace(|it| (it.waves, it.max_failures) = (vec![amount("1")], Some(amount("0")))),
+        pace(|pace| {
+            pace.waves = vec![amount("1")];
+            pace.max_failures = Some(amount("0"));
+        }),
     );
     fleet.run_one(0, Outcome::Failed);
     fleet.change(2, Pace::unlimited());
@@ -125,7 +129,8 @@ fn single_job_supersedes_a_rollout_only_if_it_has_changed_the_same_thing() {
         let old = fleet.change(1, Pace::unlimited());
         fleet.run_one(0, Outcome::Failed);
         let mut submit = commands::submit(&mut fleet.world, "job", "n0", "echo");
-        (submit.payload, submit.supersedes) = ("2".into(), vec![kit::overlap(old, unless)]);
+        submit.payload = "2".into();
+        submit.supersedes = vec![kit::overlap(old, unless)];
         fleet.world.accept(operator("root"), submit);
         let mut complete = kit::result(&fleet.held(0)[0].1, outcome).complete;
         complete.result = r#"{"path":"/srv/sub/b"}"#.into();
@@ -143,17 +148,18 @@ fn no_node_gets_an_older_change_after_a_newer_one_in_random_histories() {
     base.world.checked = false;
     for seed in 0..40 {
         println!("seed {seed}");
-        let (mut fleet, mut random) = (
-            base.clone(),
-            TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]),
-        );
+        let mut fleet = base.clone();
+        let mut random = TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]);
         let mut below = |bound: usize| random.next_u32() as usize % bound;
-        let (mut ids, mut versions, mut is_offline) = (Vec::new(), [0; NODES], [false; NODES]);
+        let mut ids = Vec::new();
+        let mut versions = [0; NODES];
+        let mut is_offline = [false; NODES];
         for _ in 0..80 {
-            let (at, max_in_flight) = (below(NODES), 1 + below(NODES) as u32);
+            let at = below(NODES);
+            let max_in_flight = 1 + below(NODES) as u32;
             match below(10) {
                 0 if ids.len() < 4 => {
-                    ids.push(fleet.change(ids.len() + 1, pace(|it| it.max_in_flight = max_in_flight)))
+                    ids.push(fleet.change(ids.len() + 1, pace(|pace| pace.max_in_flight = max_in_flight)))
                 }
                 1 | 2 if !ids.is_empty() => {
                     let verb = ["pause", "pause", "resume", "retry", "retry", "cancel"][below(6)];

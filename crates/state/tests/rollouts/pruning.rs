@@ -9,7 +9,8 @@ use crate::kit::{commands, operator, rollouts as kit};
 
 #[test]
 fn large_rollout_is_selected_cancelled_retried_and_pruned_in_batches() {
-    let (mut fleet, size) = (Fleet::of(0), limits::TARGET_BATCH as u32 + 5);
+    let mut fleet = Fleet::of(0);
+    let size = limits::TARGET_BATCH as u32 + 5;
     fleet.world.checked = false;
     for number in 0..size {
         fleet.world.pair(&format!("n{number}"));
@@ -22,7 +23,8 @@ fn large_rollout_is_selected_cancelled_retried_and_pruned_in_batches() {
         fleet.lead();
         assert_eq!(fleet.it().counts.pending, pending, "{verb}");
     }
-    let (id, mut entries) = (fleet.it().id, 0);
+    let id = fleet.it().id;
+    let mut entries = 0;
     assert_eq!(rollouts::next_to_prune(&fleet.world.state, fleet.world.at), None);
     fleet.world.advance(limits::KEPT_FOR);
     while let Some(rollout_id) = rollouts::next_to_prune(&fleet.world.state, fleet.world.at) {

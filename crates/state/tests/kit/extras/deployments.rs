@@ -73,7 +73,9 @@ pub fn set(name: &str, version: &str) -> Set {
 
 /// Builds a pause, a resume, a retry or a removal.
 pub fn change(verb: &str, name: &str) -> Command {
-    let (name, reason, policy_decision) = (name.to_owned(), "why".to_owned(), None);
+    let name = name.to_owned();
+    let reason = "why".to_owned();
+    let policy_decision = None;
     match verb {
         "pause" => Pause { name, reason }.into(),
         "resume" => Resume {
@@ -103,7 +105,7 @@ pub fn secret(world: &World, name: &str, labels: &str) -> SetSecret {
     };
     SetSecret {
         name: name.to_owned(),
-        replaces: vault::secret(&world.state, name).map_or(0, |it| it.current),
+        replaces: vault::secret(&world.state, name).map_or(0, |secret| secret.current),
         binding: SecretScope {
             service: Some(service),
             ..SecretScope::default()
@@ -118,9 +120,9 @@ pub fn secret(world: &World, name: &str, labels: &str) -> SetSecret {
 /// Finds that each of a rollout's first targets is due for another turn, or else that it is stuck.
 pub fn repair(world: &World, rollout_id: Id, is_due: bool) -> Repair {
     let targets = rollouts::targets(&world.state, rollout_id, None, rollouts::limits::TARGET_BATCH);
-    let finding = |it: &Target| Finding {
-        device_id: it.device_id,
-        tries: it.tries,
+    let finding = |target: &Target| Finding {
+        device_id: target.device_id,
+        tries: target.tries,
         is_due,
         is_stuck: !is_due,
     };
@@ -135,7 +137,8 @@ fn step(world: &mut World, chance: u8) {
     let variant = usize::from(chance) + world.index as usize;
     let command = match chance % 32 {
         0..=2 => {
-            let (version, name) = (["1", "2", "3"][variant % 3], format!("n{}", variant % 4));
+            let version = ["1", "2", "3"][variant % 3];
+            let name = format!("n{}", variant % 4);
             let mut register = commands::register(world, &name);
             register
                 .capabilities
@@ -159,12 +162,17 @@ fn step(world: &mut World, chance: u8) {
 /// Sends what the leader and the nodes would send next for each rollout of a deployment.
 fn lead(world: &mut World, variant: usize) {
     let open = rollouts::open(&world.state).into_iter();
-    for it in open.filter(|it| it.standing.is_some()) {
-        let (rollout_id, jobs) = (it.id, assigned(world, it.id));
-        let outcome = [Outcome::Succeeded, Outcome::Failed][usize::from(variant.is_multiple_of(5))];
-        let command: Command = if it.state() == rollouts::State::Selecting {
-            enlist(world, &it).into()
-        } else if rollouts::next_due(&world.state, &it).is_some_and(|due| due <= world.at) {
+    for rollout in open.filter(|rollout| rollout.standing.is_some()) {
+        let rollout_id = rollout.id;
+        let jobs = assigned(world, rollout.id);
+        let outcome = if variant.is_multiple_of(5) {
+            Outcome::Failed
+        } else {
+            Outcome::Succeeded
+        };
+        let command: Command = if rollout.state() == rollouts::State::Selecting {
+            enlist(world, &rollout).into()
+        } else if rollouts::next_due(&world.state, &rollout).is_some_and(|due| due <= world.at) {
             rollouts::Advance { rollout_id }.into()
         } else if !jobs.is_empty() {
             let results = jobs.iter().map(|job| result(job, outcome)).collect();
@@ -260,11 +268,14 @@ fn samples(all: &mut Samples) {
     delivery_samples(all);
     let mut world = World::born();
     world.raise_level(6);
-    let (push, secret) = (uploaded(&mut world, "1"), secret(&world, "brno", "site=brno"));
+    let push = uploaded(&mut world, "1");
+    let secret = secret(&world, "brno", "site=brno");
     add(all, "part.bundle_content.configurable", &push.content);
     add(all, "part.set_secret.of_service", &secret);
     let mut set = set("shop", "1");
-    (set.reason, set.expected, set.spec.selector) = ("why".to_owned(), Some(0), "role=till".to_owned());
+    set.reason = "why".to_owned();
+    set.expected = Some(0);
+    set.spec.selector = "role=till".to_owned();
     set.spec.overrides.push(Override {
         labels: map("site=brno"),
         device_id: Some(id(2)),

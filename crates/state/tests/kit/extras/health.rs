@@ -41,7 +41,8 @@ pub fn silence(id: Id, check: &str) -> Silence {
 }
 
 fn step(world: &mut World, chance: u8) {
-    let (id, by) = (world.id(&format!("silence{chance}")), operator("root"));
+    let id = world.id(&format!("silence{chance}"));
+    let by = operator("root");
     match chance % 16 {
         3 => drop(world.run(by, silence(id, ["disk", "memory"][usize::from(chance / 128)]))),
         4 => drop(world.run(by, Unsilence { scope: scope("disk") })),
@@ -57,7 +58,8 @@ fn samples(all: &mut Samples) {
     };
     add_command(all, Unsilence { scope: scope.clone() }.into());
     add_command(all, silence(id, "disk").into());
-    let (by, reason) = ("operator/ann".to_owned(), "repair".to_owned());
+    let by = "operator/ann".to_owned();
+    let reason = "repair".to_owned();
     add(
         all,
         "silence",

@@ -30,13 +30,17 @@ pub const EXTRA: Extra = Extra {
 
 /// `ports.open`, `ports.close`, `ports.guard` and `ports.allow` stand for commands of other domains.
 fn command(world: &mut World, name: &str, arguments: Arguments<'_>) -> Command {
-    let given = |key, usual| arguments.iter().find(|it| it.0 == key).map_or(usual, |it| it.1);
-    let (id, device, port) = (
-        world.id(given("id", "it")),
-        world.id(given("device", "n0")),
-        given("port", "ssh"),
-    );
-    let (opened, reason) = (open(id, device, port), "done".to_owned());
+    let given = |key, usual| {
+        arguments
+            .iter()
+            .find(|argument| argument.0 == key)
+            .map_or(usual, |argument| argument.1)
+    };
+    let id = world.id(given("id", "it"));
+    let device = world.id(given("device", "n0"));
+    let port = given("port", "ssh");
+    let opened = open(id, device, port);
+    let reason = "done".to_owned();
     match name {
         "ports.open" => opened.into(),
         "ports.close" => CloseStream {

@@ -51,7 +51,12 @@ pub fn restrict(name: &str, list: &str) -> Restrict {
 }
 
 fn command(world: &mut World, name: &str, arguments: Arguments<'_>) -> Command {
-    let given = |key, usual| arguments.iter().find(|it| it.0 == key).map_or(usual, |it| it.1);
+    let given = |key, usual| {
+        arguments
+            .iter()
+            .find(|argument| argument.0 == key)
+            .map_or(usual, |argument| argument.1)
+    };
     match name {
         "teams.assign" => assign(world.id(given("device", "n0")), given("team", "north")).into(),
         _ => restrict(given("name", "tim"), given("team", "north")).into(),
@@ -60,10 +65,8 @@ fn command(world: &mut World, name: &str, arguments: Arguments<'_>) -> Command {
 
 fn step(world: &mut World, chance: u8) {
     let variant = usize::from(chance) + world.index as usize;
-    let (node, list) = (
-        format!("n{}", variant % 4),
-        ["north", "south", "", "north,south"][variant / 4 % 4],
-    );
+    let node = format!("n{}", variant % 4);
+    let list = ["north", "south", "", "north,south"][variant / 4 % 4];
     let (by, command): (_, Command) = match chance % 32 {
         17..=20 => (
             "root",
@@ -101,7 +104,8 @@ fn samples(all: &mut Samples) {
         created_by: "operator/root".to_owned(),
     };
     add(all, "record.team", &team);
-    let (north, work_only) = (|| "north".to_owned(), true);
+    let north = || "north".to_owned();
+    let work_only = true;
     let teams = || of("north,south");
     let restriction = || {
         Restriction {
@@ -134,10 +138,8 @@ fn samples(all: &mut Samples) {
     let mut world = World::born();
     world.raise_level(6);
     world.pair("n0");
-    let (device, mut push) = (
-        world.id("n0"),
-        super::bundles::uploaded(&mut world, &operator("root"), "shop@1", "a"),
-    );
+    let device = world.id("n0");
+    let mut push = super::bundles::uploaded(&mut world, &operator("root"), "shop@1", "a");
     push.teams = of("north");
     world.accept(operator("root"), assign(device, "north"));
     world.accept(operator("root"), push);
