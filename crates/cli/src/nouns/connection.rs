@@ -21,22 +21,22 @@ use crate::shared::output::time::{Moment, millis, parse_limit};
 use crate::shared::pages::ALL;
 
 const COLUMNS: &[Field<wire::ConnectionInfo>] = &[
-    column("ID").cell(|it, _| it.id.clone()),
-    text("NODE").cell(|it, _| it.node.clone()),
-    column("PORT").cell(|it, _| {
-        if !it.unit.is_empty() {
-            format!("log {}", it.unit)
-        } else if it.port.is_empty() {
-            format!("run {}", it.run_id)
+    column("ID").cell(|connection, _| connection.id.clone()),
+    text("NODE").cell(|connection, _| connection.node.clone()),
+    column("PORT").cell(|connection, _| {
+        if !connection.unit.is_empty() {
+            format!("log {}", connection.unit)
+        } else if connection.port.is_empty() {
+            format!("run {}", connection.run_id)
         } else {
-            it.port.clone()
+            connection.port.clone()
         }
     }),
-    column("OWNER").cell(|it, _| it.owner.clone()),
-    column("STATE").cell(|it, _| it.state.clone()),
-    column("OPENED").cell(|it, now| Moment(it.opened_at_ms).to_text(now)),
-    column("REPLICA").cell(|it, _| it.replica.clone()),
-    wide("SOURCE").cell(|it, _| it.source.clone()),
+    column("OWNER").cell(|connection, _| connection.owner.clone()),
+    column("STATE").cell(|connection, _| connection.state.clone()),
+    column("OPENED").cell(|connection, now| Moment(connection.opened_at_ms).to_text(now)),
+    column("REPLICA").cell(|connection, _| connection.replica.clone()),
+    wide("SOURCE").cell(|connection, _| connection.source.clone()),
 ];
 
 /// The subcommands of `palyra connection`.
@@ -104,7 +104,8 @@ pub(crate) struct Request {
 /// Runs a subcommand of `palyra connection`.
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
-    let (client, out) = (&session.client, global.out());
+    let client = &session.client;
+    let out = global.out();
     features::require(client, Feature::Ports, "a command for connections").await?;
     match verb {
         Verb::Ls { node, port } => {
@@ -127,7 +128,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         }
         Verb::Describe { id } => describe(global, client, id).await?,
         Verb::Close { id, reason } => close(global, client, id, reason.unwrap_or_default()).await?,
-        Verb::Request(it) => request(global, client, it).await?,
+        Verb::Request(options) => request(global, client, options).await?,
     }
     session.close().await;
     Ok(())
@@ -135,7 +136,8 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
 
 /// Closes each connection, even if another one has ended meanwhile.
 async fn close(global: &Global, client: &Client, ids: Vec<String>, reason: String) -> Result {
-    let (is_single, mut outcome) = (ids.len() == 1, Ok(()));
+    let is_single = ids.len() == 1;
+    let mut outcome = Ok(());
     for id in ids {
         let request_id = if is_single {
             global.request_id()
@@ -178,60 +180,65 @@ async fn describe(global: &Global, client: &Client, id: String) -> Result {
             format!("palyra journal --subject {id}"),
         )
     };
-    let it = answer
+    let connection = answer
         .connections
         .first()
         .filter(|_| !id.is_empty())
         .ok_or_else(closed)?;
-    let opened = Moment(it.opened_at_ms).to_text(palyra_client::wall_ms());
+    let opened = Moment(connection.opened_at_ms).to_text(palyra_client::wall_ms());
     let facts = [
-        ("id", &it.id),
-        ("node", &it.node),
-        ("port", &it.port),
-        ("run", &it.run_id),
-        ("owner", &it.owner),
-        ("source", &it.source),
-        ("replica", &it.replica),
+        ("id", &connection.id),
+        ("node", &connection.node),
+        ("port", &connection.port),
+        ("run", &connection.run_id),
+        ("owner", &connection.owner),
+        ("source", &connection.source),
+        ("replica", &connection.replica),
         ("opened", &opened),
-        ("state", &it.state),
+        ("state", &connection.state),
     ];
     global.out().message(
-        it,
+        connection,
         answer.read.into(),
         &facts.map(|(name, value)| (name, value.clone())),
     )
 }
 
-async fn request(global: &Global, client: &Client, it: Request) -> Result {
+async fn request(global: &Global, client: &Client, options: Request) -> Result {
     let request = wire::RequestAccessRequest {
         request_id: global.request_id(),
-        nodes: it.node,
-        selector: it.labels.selector().to_string(),
-        ports: it.port,
-        duration_ms: millis(it.duration),
-        reason: it.reason.unwrap_or_default(),
+        nodes: options.node,
+        selector: options.labels.selector().to_string(),
+        ports: options.port,
+        duration_ms: millis(options.duration),
+        reason: options.reason.unwrap_or_default(),
     };
     let answer = client.request_access(request).await?;
     answer
         .warnings
         .iter()
         .for_each(|text| note(&format!("warning: {text}")));
-    let (mut found, mut source) = (answer.approval.unwrap_or_default(), answer.write.into());
+    let mut found = answer.approval.unwrap_or_default();
+    let mut source = answer.write.into();
     note(&format!(
         "another operator must run: palyra approval decide {} --allow",
         found.id
     ));
-    if !it.no_wait {
-        let patience = Duration::from_millis(found.expires_at_ms.saturating_sub(found.requested_at_ms));
+    if !options.no_wait {
+        let until_expiry = Duration::from_millis(found.expires_at_ms.saturating_sub(found.requested_at_ms));
         (found, source) = wait_for_decision(
             client,
             found,
             source,
-            Instant::now() + global.timeout.unwrap_or(patience),
+            Instant::now() + global.timeout.unwrap_or(until_expiry),
         )
         .await?;
     }
-    let outcome = if it.no_wait { Ok(()) } else { verdict(&found.state) };
+    let outcome = if options.no_wait {
+        Ok(())
+    } else {
+        verdict(&found.state)
+    };
     let view = super::approval::view::ApprovalView::from(found);
     global.out().one(&view, source, &view.facts()).and(outcome)
 }

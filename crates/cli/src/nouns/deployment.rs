@@ -220,7 +220,7 @@ async fn dispatch(global: &Global, client: &Client, verb: Verb) -> Result {
     features::require(client, Feature::Deployments, "a deployment").await?;
     let out = global.out();
     match verb {
-        Verb::Set(it) => it.run(global, client).await,
+        Verb::Set(set) => set.run(global, client).await,
         Verb::Ls => view::list(out, client.list_deployments(Default::default()).await?),
         Verb::Describe { name, by, all, node } => {
             let group_by = by.unwrap_or("site".to_owned());

@@ -198,7 +198,8 @@ async fn fetch(client: &Client, mut request: ListInventoryRequest) -> Result<Lis
         ));
     }
     if !all.version_with_epoch.is_empty() {
-        let (installed, below) = (&all.version_with_epoch, request.below.trim());
+        let installed = &all.version_with_epoch;
+        let below = request.below.trim();
         let epoch = split_epoch(installed).0;
         note(&format!(
             "warning: {installed} is not below {below}, because of its epoch; you may mean --below {epoch}:{below}"

@@ -65,10 +65,10 @@ pub(crate) struct Ssh {
 
 /// Whether a name means the same to a shell, to ssh and to Ansible.
 pub(super) fn is_plain(name: &str) -> bool {
-    name.starts_with(|it: char| it.is_ascii_alphanumeric())
+    name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name
             .bytes()
-            .all(|it| it.is_ascii_alphanumeric() || b"._-".contains(&it))
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 pub(super) fn parse_port(text: &str) -> std::result::Result<String, String> {
@@ -93,39 +93,43 @@ pub(crate) fn protect_options(words: &mut Vec<OsString>) {
         let text = words[*at..]
             .iter()
             .take(2)
-            .map(|it| it.to_string_lossy())
+            .map(|word| word.to_string_lossy())
             .collect::<String>();
         text.starts_with("-o") && text.contains(['=', ' '])
     };
-    // Each long option before the arguments of ssh has one value.
-    let skip_options = |mut at: usize| {
-        while let Some(word) = words
-            .get(at)
-            .and_then(|it| it.to_str()?.strip_prefix("--"))
-            .filter(|it| !it.is_empty())
-        {
-            at += if word.contains('=') { 1 } else { 2 };
-        }
-        Some(at).filter(|at| *at < words.len())
-    };
-    let first = skip_options(1)
+    let first = skip_long_options(words, 1)
         .filter(|at| words[*at] == "ssh")
-        .and_then(|at| skip_options(at + 1));
+        .and_then(|at| skip_long_options(words, at + 1));
     if let Some(at) = first.filter(is_setting) {
         words.insert(at, "--".into());
     }
 }
 
+/// Returns the index of the first word from `at` on that is neither a long option nor its value. Each long option
+/// before the arguments of ssh has one value.
+fn skip_long_options(words: &[OsString], mut at: usize) -> Option<usize> {
+    while let Some(option) = words
+        .get(at)
+        .and_then(|word| word.to_str()?.strip_prefix("--"))
+        .filter(|option| !option.is_empty())
+    {
+        at += if option.contains('=') { 1 } else { 2 };
+    }
+    Some(at).filter(|at| *at < words.len())
+}
+
 /// Splits the arguments of ssh into its options, the destination and the command. Options may follow the destination.
 fn split(words: &[String]) -> (Vec<&String>, Option<&String>, Vec<&String>) {
-    let (mut options, mut destination, mut rest) = (Vec::new(), None, words.iter().peekable());
-    while let Some(word) = rest.next_if(|it| it.starts_with('-') || destination.is_none()) {
+    let mut options = Vec::new();
+    let mut destination = None;
+    let mut rest = words.iter().peekable();
+    while let Some(word) = rest.next_if(|word| word.starts_with('-') || destination.is_none()) {
         match word.strip_prefix('-') {
             Some("-") => break,
             Some(letters) => {
                 options.push(word);
                 let value = letters
-                    .find(|it| WITH_VALUE.contains(it))
+                    .find(|letter| WITH_VALUE.contains(letter))
                     .filter(|at| at + 1 == letters.len());
                 options.extend(value.and_then(|_| rest.next()));
             }
@@ -137,13 +141,11 @@ fn split(words: &[String]) -> (Vec<&String>, Option<&String>, Vec<&String>) {
 
 /// The path of this program. A link in `PATH` is preferred, because it stays valid after an upgrade.
 fn program() -> io::Result<PathBuf> {
-    let (own, path) = (
-        std::env::current_exe()?,
-        std::env::var_os("PATH").unwrap_or_default(),
-    );
+    let own = std::env::current_exe()?;
+    let path = std::env::var_os("PATH").unwrap_or_default();
     let mut links = std::env::split_paths(&path).map(|dir| dir.join("palyra"));
     Ok(links
-        .find(|it| it.canonicalize().is_ok_and(|it| it == own))
+        .find(|link| link.canonicalize().is_ok_and(|target| target == own))
         .unwrap_or(own))
 }
 
@@ -163,7 +165,7 @@ impl Route {
 
     /// The [`Route::settings`] for a file, which people share.
     pub(super) fn settings_to_save(&self, global: &Global, context: &str) -> Result<Vec<String>> {
-        if global.proxy.as_ref().is_some_and(|it| it.contains('@')) {
+        if global.proxy.as_ref().is_some_and(|proxy| proxy.contains('@')) {
             return Err(Failure::usage(
                 "the settings would contain the password of --proxy",
                 "leave out --proxy, and set HTTPS_PROXY where ssh runs",
@@ -176,7 +178,7 @@ impl Route {
     ///
     /// The command names this program's path and the context, because an editor has another environment.
     fn settings(&self, global: &Global, context: &str) -> Result<Vec<String>> {
-        let absolute = |path: &Path| std::path::absolute(path).map(|it| it.display().to_string());
+        let absolute = |path: &Path| std::path::absolute(path).map(|full| full.display().to_string());
         let mut words = Vec::new();
         if ["PALYRA_HOME", "XDG_CONFIG_HOME"]
             .iter()
@@ -189,16 +191,22 @@ impl Route {
         }
         words.extend([absolute(&program()?)?, "ssh".to_owned()]);
         let options = [
-            ("--context", Some(context.to_owned()).filter(|it| !it.is_empty())),
+            (
+                "--context",
+                Some(context.to_owned()).filter(|name| !name.is_empty()),
+            ),
             ("--endpoint", global.endpoint.clone()),
             ("--cacert", global.cacert.as_deref().map(absolute).transpose()?),
             ("--proxy", global.proxy.clone()),
             (
                 "--timeout",
-                global.timeout.map(|it| format!("{}ms", it.as_millis())),
+                global.timeout.map(|limit| format!("{}ms", limit.as_millis())),
             ),
-            ("--port", Some(self.port.clone()).filter(|it| it != SSH_PORT)),
-            ("--suffix", Some(self.suffix.clone()).filter(|it| it != SUFFIX)),
+            ("--port", Some(self.port.clone()).filter(|port| port != SSH_PORT)),
+            (
+                "--suffix",
+                Some(self.suffix.clone()).filter(|suffix| suffix != SUFFIX),
+            ),
         ];
         words.extend(
             options
@@ -206,14 +214,16 @@ impl Route {
                 .filter_map(|(name, value)| Some([name.to_owned(), value?]))
                 .flatten(),
         );
-        if let Some(word) = words.iter().find(|it| it.contains(char::is_control)) {
+        if let Some(word) = words.iter().find(|word| word.contains(char::is_control)) {
             return Err(Failure::usage(
                 format!("ssh cannot run a command that contains {word:?}"),
                 "remove the control character",
             ));
         }
-        let command =
-            Vec::from_iter(words.iter().map(|it| quoted(Path::new(it)).replace('%', "%%"))).join(" ");
+        let escaped = words
+            .iter()
+            .map(|word| quoted(Path::new(word)).replace('%', "%%"));
+        let command = Vec::from_iter(escaped).join(" ");
         Ok([format!("ProxyCommand={command} --carry='%h'")]
             .into_iter()
             .chain(SETTINGS.map(str::to_owned))
@@ -227,7 +237,7 @@ pub(crate) async fn config(global: &Global, route: Route) -> Result {
     let lines = String::from_iter(
         settings
             .iter()
-            .map(|it| format!("    {}\n", it.replacen('=', " ", 1))),
+            .map(|setting| format!("    {}\n", setting.replacen('=', " ", 1))),
     );
     // The empty line allows for a file that does not end with a line break.
     let text = format!("\nHost *.{}\n{lines}", route.suffix);
@@ -235,23 +245,23 @@ pub(crate) async fn config(global: &Global, route: Route) -> Result {
 }
 
 /// Runs `palyra ssh`. On success, this process becomes ssh.
-pub(crate) async fn run(global: &Global, it: Ssh) -> Result {
-    if let Some(host) = &it.carry {
-        return carry(global, it.route.node(host), &it.route.port).await;
+pub(crate) async fn run(global: &Global, args: Ssh) -> Result {
+    if let Some(host) = &args.carry {
+        return carry(global, args.route.node(host), &args.route.port).await;
     }
-    let (options, destination, command) = split(&it.words);
-    if let Some(long) = options.iter().find(|it| it.starts_with("--")) {
+    let (options, destination, command) = split(&args.words);
+    if let Some(long) = options.iter().find(|option| option.starts_with("--")) {
         return Err(Failure::usage(
             format!("ssh has no option {long}"),
             "put the options of palyra first: palyra ssh --help",
         ));
     }
-    if options.iter().any(|it| it.starts_with("-J")) {
+    if options.iter().any(|option| option.starts_with("-J")) {
         return Err(Failure::usage(
             "with -J, ssh would not connect through the cluster",
             "to jump through a node, add the block of `palyra ssh-config`, and run: ssh -J NODE.palyra HOST",
         ));
-    } else if options.iter().any(|it| it.starts_with("-p")) {
+    } else if options.iter().any(|option| option.starts_with("-p")) {
         note(
             "warning: -p has no effect, because the machine lists its ports by name; choose one with --port NAME",
         );
@@ -265,14 +275,14 @@ pub(crate) async fn run(global: &Global, it: Ssh) -> Result {
             "use the node's id: palyra node ls -o wide",
         ));
     }
-    let host = format!("{}.{}", it.route.node(&host.to_lowercase()), it.route.suffix);
+    let host = format!("{}.{}", args.route.node(&host.to_lowercase()), args.route.suffix);
     let session = global.open()?;
-    let settings = it.route.settings(global, &session.name)?;
+    let settings = args.route.settings(global, &session.name)?;
     session.close().await;
     // ssh uses the first value of each setting, so the user's options take precedence.
     let mut ssh = std::process::Command::new("ssh");
     ssh.args(options)
-        .args(settings.iter().map(|it| format!("-o{it}")));
+        .args(settings.iter().map(|setting| format!("-o{setting}")));
     let error = ssh.args(["--", &[user, &host].concat()]).args(command).exec();
     Err(Failure::local(
         Class::Precondition,
@@ -315,10 +325,8 @@ async fn carry(global: &Global, node: &str, port: &str) -> Result {
     match dialer.explain(&id, node, done).await {
         // ssh has put the terminal into raw mode, in which a line feed does not return to the first column.
         Err(failure) if io::stderr().is_terminal() => {
-            let (code, text) = (
-                failure.exit_code(),
-                harmless(&failure.render(false).unwrap_or_default()),
-            );
+            let code = failure.exit_code();
+            let text = harmless(&failure.render(false).unwrap_or_default());
             write!(io::stderr(), "\r\n{}\r\n", text.trim_end().replace('\n', "\r\n"))?;
             Err(Failure::Silent(code))
         }
@@ -334,10 +342,11 @@ fn enlarged(pipe: BorrowedFd<'_>) -> io::Result<OwnedFd> {
 
 /// Reports a failure as an SSH server would. With `ControlPersist`, as under Ansible, ssh discards standard error.
 async fn disconnect(failure: Failure) -> Result {
-    if std::fs::read_link("/proc/self/fd/2").is_ok_and(|it| it != Path::new("/dev/null")) {
+    if std::fs::read_link("/proc/self/fd/2").is_ok_and(|stderr| stderr != Path::new("/dev/null")) {
         return Err(failure);
     }
-    let (code, text) = (failure.exit_code(), failure.render(false).unwrap_or_default());
+    let code = failure.exit_code();
+    let text = failure.render(false).unwrap_or_default();
     let mut output = tokio::io::stdout();
     output
         .write_all(&disconnect_message(
@@ -414,7 +423,7 @@ mod tests {
             "p node ssh -o a=b",
             "p ssh --port",
         ] {
-            let mut words = Vec::from_iter(line.split(' ').filter(|it| *it != "--").map(OsString::from));
+            let mut words = Vec::from_iter(line.split(' ').filter(|word| *word != "--").map(OsString::from));
             protect_options(&mut words);
             assert!(words.iter().eq(line.split(' ')), "{words:?}");
         }

@@ -52,19 +52,20 @@ pub(crate) struct Devices {
 }
 
 const COLUMNS: &[Field<TeamInfo>] = &[
-    column("NAME").cell(|it, _| it.name.clone()),
-    column("DEVICES").cell(|it, _| it.devices.to_string()),
-    column("ONLINE").cell(|it, _| it.online.to_string()),
-    text("OPERATORS").cell(|it, _| it.operators.join(", ")),
-    wide("CREATED").cell(|it, now| Moment(it.created_at_ms).by(&it.created_by, now)),
+    column("NAME").cell(|team, _| team.name.clone()),
+    column("DEVICES").cell(|team, _| team.devices.to_string()),
+    column("ONLINE").cell(|team, _| team.online.to_string()),
+    text("OPERATORS").cell(|team, _| team.operators.join(", ")),
+    wide("CREATED").cell(|team, now| Moment(team.created_at_ms).by(&team.created_by, now)),
 ];
 
 /// Runs a subcommand of `palyra team`.
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
-    let (client, out) = (&session.client, global.out());
+    let client = &session.client;
+    let out = global.out();
     teams::require(client, true).await?;
-    let moved = async |action: bulk::Action, to: String, which: Devices| {
+    let move_devices = async |action: bulk::Action, to: String, which: Devices| {
         let yes = which.yes || !which.device.is_empty();
         let request = BulkRequest {
             to_team: Some(to),
@@ -80,8 +81,8 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 note("there are no teams yet; to create one: palyra team assign NAME NODE");
             }
         }
-        Verb::Assign { to, which } => moved(bulk::ASSIGN, to, which).await?,
-        Verb::Unassign(which) => moved(bulk::UNASSIGN, String::new(), which).await?,
+        Verb::Assign { to, which } => move_devices(bulk::ASSIGN, to, which).await?,
+        Verb::Unassign(which) => move_devices(bulk::UNASSIGN, String::new(), which).await?,
     }
     session.close().await;
     Ok(())

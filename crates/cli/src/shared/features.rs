@@ -24,8 +24,8 @@ pub(crate) async fn require(client: &Client, feature: Feature, option: &str) -> 
 }
 
 /// Fails if a receiver has headers or `proxy_resolves`, and a replica would send its messages without them.
-pub(crate) async fn require_for_receiver(client: &Client, it: &CreateReceiverRequest) -> Result {
-    if it.headers.is_empty() && !it.spec.as_ref().is_some_and(|spec| spec.proxy_resolves) {
+pub(crate) async fn require_for_receiver(client: &Client, request: &CreateReceiverRequest) -> Result {
+    if request.headers.is_empty() && !request.spec.as_ref().is_some_and(|spec| spec.proxy_resolves) {
         return Ok(());
     }
     require(
@@ -37,11 +37,11 @@ pub(crate) async fn require_for_receiver(client: &Client, it: &CreateReceiverReq
 }
 
 /// Fails if an approval policy requires a second person for connections, and a replica would store it without that.
-pub(crate) async fn require_for_approvals(client: &Client, it: &ApprovalPolicy) -> Result {
-    if it
+pub(crate) async fn require_for_approvals(client: &Client, policy: &ApprovalPolicy) -> Result {
+    if policy
         .connections
         .as_ref()
-        .is_none_or(|it| it == palyra_types::names::NO_PORTS)
+        .is_none_or(|ports| ports == palyra_types::names::NO_PORTS)
     {
         return Ok(());
     }

@@ -150,14 +150,18 @@ impl Dialer {
 
     /// If `done` says that the stream `id` to `node` was cut, adds the reason.
     pub(crate) async fn explain(&self, id: &str, node: &str, done: Result) -> Result {
-        if done.as_ref().err().is_none_or(|it| it.exit_code() != UNREACHABLE) {
+        if done
+            .as_ref()
+            .err()
+            .is_none_or(|failure| failure.exit_code() != UNREACHABLE)
+        {
             return done;
         }
         let reason = match timeout(CLOSING, self.recorded_end(id)).await {
             Ok(Ok(reason)) => REASONS
                 .iter()
-                .find(|it| it.0 == reason)
-                .map_or(reason, |it| it.1.to_owned()),
+                .find(|(code, _)| *code == reason)
+                .map_or(reason, |(_, text)| (*text).to_owned()),
             Ok(Err(refused)) if refused.code() == RIGHT_MISSING => {
                 "this token cannot read the reason".to_owned()
             }
@@ -189,7 +193,7 @@ impl Dialer {
                 .call(|client| async move { client.list_rows(request.clone()).await })
                 .await?
                 .rows;
-            if let Some(reason) = rows.pop().and_then(|mut it| it.detail.remove("reason")) {
+            if let Some(reason) = rows.pop().and_then(|mut row| row.detail.remove("reason")) {
                 return Ok(reason);
             }
         }
@@ -210,7 +214,7 @@ async fn keep_renewed(global: Global) {
         if let Ok(mut session) = global.open()
             && session
                 .stored()
-                .is_ok_and(|it| !it.context.may_have_copies(&it.home))
+                .is_ok_and(|stored| !stored.context.may_have_copies(&stored.home))
         {
             session.stop_trust_updates().await;
             renewal::renew_if_due(&session).await;

@@ -65,7 +65,8 @@ pub(super) fn read(text: &str, is_json: bool) -> Result<Vec<Node>, Vec<Mistake>>
     let Err(not_json) = serde_json::from_str::<IgnoredAny>(text) else {
         return json(text);
     };
-    let (mut text, mut reparsed) = (text.to_owned(), 0);
+    let mut text = text.to_owned();
+    let mut reparsed = 0;
     loop {
         let error = match yaml(&text) {
             Ok(parsed) => return parsed,
@@ -90,7 +91,9 @@ pub(super) fn read(text: &str, is_json: bool) -> Result<Vec<Node>, Vec<Mistake>>
 
 /// Splits valid JSON into its values. `serde_json` reports neither their positions nor the digits of a number.
 fn json(text: &str) -> Result<Vec<Node>, Vec<Mistake>> {
-    let (mut builder, mut line, mut rest) = (Builder::default(), 1, text);
+    let mut builder = Builder::default();
+    let mut line = 1;
+    let mut rest = text;
     while let Some(first) = rest.as_bytes().first() {
         let mut length = 1;
         let added = match first {
@@ -98,25 +101,25 @@ fn json(text: &str) -> Result<Vec<Node>, Vec<Mistake>> {
             b']' | b'}' => builder.end(),
             b'"' => {
                 let mut strings = serde_json::Deserializer::from_str(rest).into_iter::<String>();
-                let half = || {
+                let lone_surrogate = || {
                     vec![(
                         line,
                         "invalid JSON: a string has half of a surrogate pair".to_owned(),
                     )]
                 };
-                let text = Rc::<str>::from(strings.next().and_then(Result::ok).ok_or_else(half)?);
+                let text = Rc::<str>::from(strings.next().and_then(Result::ok).ok_or_else(lone_surrogate)?);
                 length = strings.byte_offset();
                 builder.scalar(Shape::Scalar(text.clone(), None), text, true, line, 0)
             }
             b',' | b':' | ..=b' ' => {
-                line += usize::from(*first == b'\n');
+                if *first == b'\n' {
+                    line += 1;
+                }
                 Ok(())
             }
             _ => {
-                length = (rest
-                    .bytes()
-                    .position(|byte| matches!(byte, b',' | b']' | b'}' | ..=b' ')))
-                .unwrap_or(rest.len());
+                let is_delimiter = |byte: u8| matches!(byte, b',' | b']' | b'}' | ..=b' ');
+                length = rest.bytes().position(is_delimiter).unwrap_or(rest.len());
                 let text = Rc::<str>::from(&rest[..length]);
                 let shape = if *first == b'n' {
                     Shape::Null
@@ -138,7 +141,8 @@ fn yaml(text: &str) -> Result<Result<Vec<Node>, Vec<Mistake>>, ScanError> {
         block_scalar_eof_without_line_feed: true,
         bom_inside_document_as_content: true,
     };
-    let (lines, mut builder) = (Lines::of(text), Builder::default());
+    let lines = Lines::of(text);
+    let mut builder = Builder::default();
     for event in Parser::new_from_str_with_options(text, options) {
         let (event, span) = event?;
         let line = lines.at(span.start.byte_offset().unwrap_or(0));
@@ -274,7 +278,9 @@ impl Builder {
     }
 
     fn expects_key(&self) -> bool {
-        self.open.last().is_some_and(|it| it.is_table && it.key.is_none())
+        self.open
+            .last()
+            .is_some_and(|open| open.is_table && open.key.is_none())
     }
 
     fn scalar(
@@ -287,14 +293,15 @@ impl Builder {
     ) -> Result<(), String> {
         // A quoted `<<` in a job's input is data. Elsewhere it merges, because converters to JSON leave it so.
         if is_quoted && &*text == "<<" && self.expects_key() {
-            let mut keys = self.open.iter().filter_map(|it| it.key.as_ref());
+            let mut keys = self.open.iter().filter_map(|open| open.key.as_ref());
             let is_input =
                 keys.any(|(key, _)| key.eq_ignore_ascii_case("input") || key.eq_ignore_ascii_case("params"));
             if let Some(table) = self.open.last_mut() {
                 table.is_literal = is_input;
             }
         }
-        let (node, size) = (Node { line, shape }, NODE_COST + text.len());
+        let node = Node { line, shape };
+        let size = NODE_COST + text.len();
         self.size += size;
         self.add(
             Built {
@@ -326,13 +333,11 @@ impl Builder {
             true => self.merge(open.entries, open.is_literal),
             false => Shape::List(open.items.into()),
         };
-        let (node, size) = (
-            Node {
-                line: open.line,
-                shape,
-            },
-            self.size - open.start,
-        );
+        let node = Node {
+            line: open.line,
+            shape,
+        };
+        let size = self.size - open.start;
         self.add(
             Built {
                 node,
@@ -388,12 +393,15 @@ impl Builder {
 
     /// Replaces the merge key (`<<`) by the entries that it names, and reports repeated keys.
     fn merge(&mut self, written: Vec<(Rc<str>, Node)>, is_literal: bool) -> Shape {
-        let (mut seen, mut entries, mut bases) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut seen = BTreeMap::new();
+        let mut entries = Vec::new();
+        let mut bases = Vec::new();
         for (key, value) in written {
             let merges = !is_literal && &*key == "<<";
             match (seen.insert(key.clone(), value.line), &value.shape) {
                 (Some(first), _) => {
-                    (self.mistakes).push((value.line, format!("`{key}` is already on line {first}")))
+                    let message = format!("`{key}` is already on line {first}");
+                    self.mistakes.push((value.line, message));
                 }
                 (None, Shape::List(items)) if merges => bases = items.to_vec(),
                 (None, Shape::Table(_)) if merges => bases.push(value),

@@ -16,7 +16,7 @@ use crate::shared::pace::PaceArgs;
 
 /// The options of `palyra deployment set`.
 #[derive(Debug, Args)]
-#[command(mut_arg("until", |it| it.hide(true)), mut_arg("follow_selector", |it| it.hide(true)))]
+#[command(mut_arg("until", |arg| arg.hide(true)), mut_arg("follow_selector", |arg| arg.hide(true)))]
 pub(crate) struct Set {
     #[command(flatten)]
     which: Named,
@@ -77,7 +77,9 @@ fn override_for<'a>(
     let mut new = wire::Override::default();
     if scope.contains(['=', '!', '(', '<', '>']) {
         let cause = format!("{scope:?} is neither a node nor labels with their values");
-        let labels = Selector::parse_any_name(scope).ok().and_then(|it| it.as_labels());
+        let labels = Selector::parse_any_name(scope)
+            .ok()
+            .and_then(|parsed| parsed.as_labels());
         new.labels =
             labels.ok_or_else(|| Failure::usage(cause, "write it as in: --set-for site=brno port=8080"))?;
     } else {

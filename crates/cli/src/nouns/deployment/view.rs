@@ -11,13 +11,13 @@ use crate::shared::output::table::{Field, column, harmless_with_tabs, text, wide
 use crate::shared::output::time::{Moment, span};
 use crate::shared::output::{Out, Source, note};
 
-fn spec(it: &Option<wire::DeploymentSpec>) -> wire::DeploymentSpec {
-    it.clone().unwrap_or_default()
+fn spec(stored: &Option<wire::DeploymentSpec>) -> wire::DeploymentSpec {
+    stored.clone().unwrap_or_default()
 }
 
-fn selector(it: &wire::DeploymentInfo) -> String {
-    let rollout = spec(&it.spec).rollout.unwrap_or_default();
-    let given = Some(rollout.selector).filter(|it| !it.is_empty());
+fn selector(deployment: &wire::DeploymentInfo) -> String {
+    let rollout = spec(&deployment.spec).rollout.unwrap_or_default();
+    let given = Some(rollout.selector).filter(|selector| !selector.is_empty());
     crate::shared::teams::within(given.unwrap_or("all".to_owned()), &rollout.teams)
 }
 
@@ -26,59 +26,59 @@ fn pairs(all: &BTreeMap<String, String>, separator: &str) -> String {
 }
 
 const DEPLOYMENTS: &[Field<wire::DeploymentInfo>] = &[
-    column("NAME").cell(|it, _| it.name.clone()),
-    column("BUNDLE").cell(|it, _| spec(&it.spec).bundle),
-    column("REVISION").cell(|it, _| it.revision.to_string()),
-    column("STATE").cell(|it, _| it.state.clone()),
-    column("CURRENT").cell(|it, _| it.nodes.unwrap_or_default().current.to_string()),
-    column("BEHIND").cell(|it, _| it.nodes.unwrap_or_default().behind.to_string()),
-    column("STUCK").cell(|it, _| it.nodes.unwrap_or_default().stuck.to_string()),
-    column("CONFLICT").cell(|it, _| it.nodes.unwrap_or_default().conflict.to_string()),
-    column("OFFLINE").cell(|it, _| it.nodes.unwrap_or_default().offline.to_string()),
-    column("WORKING").cell(|it, _| it.nodes.unwrap_or_default().working.to_string()),
-    column("FAILING").cell(|it, _| it.nodes.unwrap_or_default().failing.to_string()),
-    column("STOPPED").cell(|it, _| it.nodes.unwrap_or_default().stopped.to_string()),
-    column("UNKNOWN").cell(|it, _| it.nodes.unwrap_or_default().not_known().to_string()),
-    text("SELECTOR").cell(|it, _| selector(it)),
-    wide("REASON").cell(|it, _| it.reason.clone()),
+    column("NAME").cell(|deployment, _| deployment.name.clone()),
+    column("BUNDLE").cell(|deployment, _| spec(&deployment.spec).bundle),
+    column("REVISION").cell(|deployment, _| deployment.revision.to_string()),
+    column("STATE").cell(|deployment, _| deployment.state.clone()),
+    column("CURRENT").cell(|deployment, _| deployment.nodes.unwrap_or_default().current.to_string()),
+    column("BEHIND").cell(|deployment, _| deployment.nodes.unwrap_or_default().behind.to_string()),
+    column("STUCK").cell(|deployment, _| deployment.nodes.unwrap_or_default().stuck.to_string()),
+    column("CONFLICT").cell(|deployment, _| deployment.nodes.unwrap_or_default().conflict.to_string()),
+    column("OFFLINE").cell(|deployment, _| deployment.nodes.unwrap_or_default().offline.to_string()),
+    column("WORKING").cell(|deployment, _| deployment.nodes.unwrap_or_default().working.to_string()),
+    column("FAILING").cell(|deployment, _| deployment.nodes.unwrap_or_default().failing.to_string()),
+    column("STOPPED").cell(|deployment, _| deployment.nodes.unwrap_or_default().stopped.to_string()),
+    column("UNKNOWN").cell(|deployment, _| deployment.nodes.unwrap_or_default().not_known().to_string()),
+    text("SELECTOR").cell(|deployment, _| selector(deployment)),
+    wide("REASON").cell(|deployment, _| deployment.reason.clone()),
 ];
 
 const GROUPS: &[Field<wire::Group>] = &[
-    column("GROUP").cell(|it, _| it.value.clone()),
-    column("CURRENT").cell(|it, _| it.nodes.unwrap_or_default().current.to_string()),
-    column("BEHIND").cell(|it, _| it.nodes.unwrap_or_default().behind.to_string()),
-    column("STUCK").cell(|it, _| it.nodes.unwrap_or_default().stuck.to_string()),
-    column("CONFLICT").cell(|it, _| it.nodes.unwrap_or_default().conflict.to_string()),
-    column("OFFLINE").cell(|it, _| it.nodes.unwrap_or_default().offline.to_string()),
-    column("WORKING").cell(|it, _| it.nodes.unwrap_or_default().working.to_string()),
-    column("FAILING").cell(|it, _| it.nodes.unwrap_or_default().failing.to_string()),
-    column("STOPPED").cell(|it, _| it.nodes.unwrap_or_default().stopped.to_string()),
-    column("UNKNOWN").cell(|it, _| it.nodes.unwrap_or_default().not_known().to_string()),
+    column("GROUP").cell(|group, _| group.value.clone()),
+    column("CURRENT").cell(|group, _| group.nodes.unwrap_or_default().current.to_string()),
+    column("BEHIND").cell(|group, _| group.nodes.unwrap_or_default().behind.to_string()),
+    column("STUCK").cell(|group, _| group.nodes.unwrap_or_default().stuck.to_string()),
+    column("CONFLICT").cell(|group, _| group.nodes.unwrap_or_default().conflict.to_string()),
+    column("OFFLINE").cell(|group, _| group.nodes.unwrap_or_default().offline.to_string()),
+    column("WORKING").cell(|group, _| group.nodes.unwrap_or_default().working.to_string()),
+    column("FAILING").cell(|group, _| group.nodes.unwrap_or_default().failing.to_string()),
+    column("STOPPED").cell(|group, _| group.nodes.unwrap_or_default().stopped.to_string()),
+    column("UNKNOWN").cell(|group, _| group.nodes.unwrap_or_default().not_known().to_string()),
 ];
 
 const NODES: &[Field<wire::NodeState>] = &[
-    column("NODE").cell(|it, _| it.name.clone()),
-    column("STATE").cell(|it, _| it.state.clone()),
-    column("VERSION").cell(|it, _| it.version.clone()),
-    column("HEALTH").cell(|it, _| health(it).as_str().to_owned()),
-    wide("DIGEST").cell(|it, _| it.digest.clone()),
-    wide("SETTINGS").cell(|it, _| pairs(&it.settings, " ")),
-    text("CAUSE").cell(|it, _| causes(it)),
+    column("NODE").cell(|node, _| node.name.clone()),
+    column("STATE").cell(|node, _| node.state.clone()),
+    column("VERSION").cell(|node, _| node.version.clone()),
+    column("HEALTH").cell(|node, _| health(node).as_str().to_owned()),
+    wide("DIGEST").cell(|node, _| node.digest.clone()),
+    wide("SETTINGS").cell(|node, _| pairs(&node.settings, " ")),
+    text("CAUSE").cell(|node, _| causes(node)),
 ];
 
 const REVISIONS: &[Field<wire::RevisionInfo>] = &[
-    column("REVISION").cell(|it, _| it.number.to_string()),
-    column("BUNDLE").cell(|it, _| spec(&it.spec).bundle),
-    column("STATE").cell(|it, _| it.state.clone()),
-    column("CREATED").cell(|it, now| Moment(it.created_at_ms).to_text(now)),
-    column("BY").cell(|it, _| it.by.clone()),
+    column("REVISION").cell(|revision, _| revision.number.to_string()),
+    column("BUNDLE").cell(|revision, _| spec(&revision.spec).bundle),
+    column("STATE").cell(|revision, _| revision.state.clone()),
+    column("CREATED").cell(|revision, now| Moment(revision.created_at_ms).to_text(now)),
+    column("BY").cell(|revision, _| revision.by.clone()),
     column("TRANSFERRED TO")
         .if_filled()
-        .cell(|it, _| it.transferred_to.clone()),
-    column("FAILED").cell(|it, _| if it.failed { "yes" } else { "" }.to_owned()),
-    wide("SECRETS").cell(|it, _| it.secrets.join(" ")),
-    text("CHANGES").cell(|it, _| it.changes.join(", ")),
-    text("REASON").cell(|it, _| it.reason.clone()),
+        .cell(|revision, _| revision.transferred_to.clone()),
+    column("FAILED").cell(|revision, _| if revision.failed { "yes" } else { "" }.to_owned()),
+    wide("SECRETS").cell(|revision, _| revision.secrets.join(" ")),
+    text("CHANGES").cell(|revision, _| revision.changes.join(", ")),
+    text("REASON").cell(|revision, _| revision.reason.clone()),
 ];
 
 /// A replica before 0.5 sends no health, which reads as [`Condition::Unknown`].
@@ -156,15 +156,15 @@ fn print_service_output(out: Out, answer: &wire::GetDeploymentResponse) -> Resul
     }
 }
 
-fn summary(it: &wire::DeploymentInfo) -> Vec<(&'static str, String)> {
+fn summary(deployment: &wire::DeploymentInfo) -> Vec<(&'static str, String)> {
     vec![
-        ("deployment", it.name.clone()),
-        ("revision", it.revision.to_string()),
-        ("bundle", spec(&it.spec).bundle),
-        ("state", it.state.clone()),
-        ("reason", it.reason.clone()),
-        ("nodes", counts(it)),
-        ("health", health_counts(it)),
+        ("deployment", deployment.name.clone()),
+        ("revision", deployment.revision.to_string()),
+        ("bundle", spec(&deployment.spec).bundle),
+        ("state", deployment.state.clone()),
+        ("reason", deployment.reason.clone()),
+        ("nodes", counts(deployment)),
+        ("health", health_counts(deployment)),
     ]
 }
 
@@ -177,15 +177,18 @@ pub(super) fn history(out: Out, answer: &wire::GetDeploymentResponse) -> Result 
 }
 
 /// Prints the response to a change or a dry run.
-pub(super) fn change(out: Out, it: &wire::DeploymentChange) -> Result {
-    let mut facts = it.deployment.as_ref().map(summary).unwrap_or_default();
-    if it.write.is_none() {
+pub(super) fn change(out: Out, response: &wire::DeploymentChange) -> Result {
+    let mut facts = response.deployment.as_ref().map(summary).unwrap_or_default();
+    if response.write.is_none() {
         facts.push((
             "dry run",
-            format!("it would be {}", if it.changed { "changed" } else { "unchanged" }),
+            format!(
+                "it would be {}",
+                if response.changed { "changed" } else { "unchanged" }
+            ),
         ));
     }
-    out.message(it, it.write.into(), &facts)
+    out.message(response, response.write.into(), &facts)
 }
 
 fn with_nodes(
@@ -280,7 +283,10 @@ pub(super) fn describe(
         facts.push(("health cause", node.health_cause.clone()));
     }
     let mut groups = answer.groups.clone();
-    groups.retain(|_| asked.node.is_empty() && answer.groups.iter().any(|it| !it.value.is_empty()));
+    let has_labelled_group = groups.iter().any(|group| !group.value.is_empty());
+    if !asked.node.is_empty() || !has_labelled_group {
+        groups.clear();
+    }
     for group in &mut groups {
         let label = &asked.group_by;
         group.value = if group.value.is_empty() {

@@ -163,7 +163,7 @@ pub(crate) async fn follow(
 
 /// Waits for a revision, or for the latest, and prints the outcome.
 pub(super) async fn run(global: &Global, client: &Client, name: &str, revision: Option<u32>) -> Result {
-    let deadline = global.timeout.map(|it| Instant::now() + it);
+    let deadline = global.timeout.map(|limit| Instant::now() + limit);
     let (answer, code) = follow(client, (name, revision), deadline).await?;
     let printed = view::outcome(global.out(), &answer, code);
     if code == 0 {

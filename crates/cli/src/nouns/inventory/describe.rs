@@ -34,6 +34,14 @@ pub(super) async fn run(client: &Client, out: Out, describe: Describe) -> Result
     if !out.format.is_table() && out.format != Format::Csv {
         return out.message(&machine, found.read.into(), &[]);
     }
-    let row = |it: Package| vec![it.name, it.version, it.arch, it.source, it.state];
+    let row = |package: Package| {
+        vec![
+            package.name,
+            package.version,
+            package.arch,
+            package.source,
+            package.state,
+        ]
+    };
     print_rows(out, &COLUMNS, machine.packages.into_iter().map(row).collect())
 }

@@ -162,7 +162,15 @@ pub(super) async fn run(client: &Client, out: Out, diff: Diff) -> Result {
             "no change is known, but the history covers only a part of that time"
         });
     }
-    let row = |it: Change| vec![it.package, it.arch, it.change.to_owned(), it.from, it.to];
+    let row = |entry: Change| {
+        vec![
+            entry.package,
+            entry.arch,
+            entry.change.to_owned(),
+            entry.from,
+            entry.to,
+        ]
+    };
     print_rows(out, &COLUMNS, comparison.changes.into_iter().map(row).collect())
 }
 
@@ -194,8 +202,9 @@ mod tests {
         let before = machine("a=1.9 b=1:1 gone=1 kernel=5 same=1");
         let after = machine("a=1.10 b=2 kernel=5 kernel=6 same=1");
         let changes = compare(&before, &after).into_iter();
-        let words =
-            Vec::from_iter(changes.map(|it| format!("{} {} {}>{}", it.package, it.change, it.from, it.to)));
+        let words = Vec::from_iter(
+            changes.map(|entry| format!("{} {} {}>{}", entry.package, entry.change, entry.from, entry.to)),
+        );
         assert_eq!(
             words,
             [

@@ -21,8 +21,8 @@ const MARKER: &str = "__ansible_";
 
 /// A label as a name that Ansible accepts for a group, and Prometheus for a label.
 pub(super) fn identifier(text: &str) -> String {
-    let name = text.replace(|it: char| !it.is_ascii_alphanumeric(), "_");
-    if name.starts_with(|it: char| it.is_ascii_digit()) {
+    let name = text.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    if name.starts_with(|c: char| c.is_ascii_digit()) {
         format!("_{name}")
     } else {
         name
@@ -68,7 +68,7 @@ fn host_variables(node: &NodeInfo, host: &str) -> Value {
 
 fn fleet_variables(settings: &[String]) -> Value {
     // The module `synchronize` passes this to rsync, which knows quotes but no backslash.
-    let option = |it: &String| format!("-o '{}'", it.replace('\'', r#"'"'"'"#));
+    let option = |setting: &String| format!("-o '{}'", setting.replace('\'', r#"'"'"'"#));
     let options = Vec::from_iter(settings.iter().map(option)).join(" ");
     json!({ "ansible_ssh_common_args": literal(&options), "ansible_ssh_timeout": 60 })
 }
@@ -82,10 +82,10 @@ fn omitted_labels(nodes: &[&NodeInfo]) -> Option<String> {
 }
 
 fn claimed_labels(nodes: &[&NodeInfo]) -> Option<String> {
-    let key = nodes.iter().find_map(|it| {
-        it.labels
+    let key = nodes.iter().find_map(|node| {
+        node.labels
             .keys()
-            .find(|key| !it.operator_labels.contains_key(*key))
+            .find(|key| !node.operator_labels.contains_key(*key))
     })?;
     Some(format!(
         "labels that machines claim, such as {key:?}, make no groups: palyra node label NODE KEY=VALUE"
@@ -94,12 +94,10 @@ fn claimed_labels(nodes: &[&NodeInfo]) -> Option<String> {
 
 /// Returns the inventory, and warnings about it. `settings` are the options of ssh.
 pub(super) fn render(nodes: &[NodeInfo], settings: &[String]) -> (String, Vec<String>) {
-    let nodes = Vec::from_iter(nodes.iter().filter(|it| !it.revoked));
-    let (mut groups, mut names, mut warnings) = (
-        BTreeMap::<_, BTreeMap<_, Vec<_>>>::new(),
-        BTreeMap::<_, u32>::new(),
-        Vec::new(),
-    );
+    let nodes = Vec::from_iter(nodes.iter().filter(|node| !node.revoked));
+    let mut groups = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
+    let mut names = BTreeMap::<_, u32>::new();
+    let mut warnings = Vec::new();
     for node in &nodes {
         *names.entry(node.name.to_lowercase()).or_default() += 1;
         for label in node
@@ -116,7 +114,8 @@ pub(super) fn render(nodes: &[NodeInfo], settings: &[String]) -> (String, Vec<St
         }
     }
     let host = |node: &NodeInfo| {
-        let (name, folded) = (&node.name, node.name.to_lowercase());
+        let name = &node.name;
+        let folded = node.name.to_lowercase();
         let is_taken = names[&folded] > 1
             || RESERVED.contains(&&*folded)
             || groups.contains_key(name)
@@ -188,7 +187,8 @@ mod tests {
         let (text, warnings) = render(&Vec::from_iter(names.iter().enumerate().map(node)), &[]);
         let read: Value = serde_json::from_str(&text).unwrap();
         assert!(text.is_ascii(), "{text}");
-        let keys = |it: &Value| Vec::from_iter(it.as_object().unwrap().keys().map(String::as_str)).join(" ");
+        let keys =
+            |object: &Value| Vec::from_iter(object.as_object().unwrap().keys().map(String::as_str)).join(" ");
         assert_eq!(
             [keys(&read), keys(&read["site_brno"]["hosts"])],
             ["palyra site_brno", "till-1"]

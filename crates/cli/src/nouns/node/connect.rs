@@ -40,24 +40,27 @@ pub(super) async fn is_allowed(client: &Client, node: &str, port: &str) -> Resul
     Ok(client.explain_policy(request).await?.allowed)
 }
 
-pub(super) async fn run(global: &Global, session: Session, it: Connect) -> Result {
-    let (dialer, client, port) = (Dialer::new(global, &session), &session.client, it.port);
-    if it.stdio {
-        let stream = dialer.connect(&it.node, &port).await?;
+pub(super) async fn run(global: &Global, session: Session, options: Connect) -> Result {
+    let dialer = Dialer::new(global, &session);
+    let client = &session.client;
+    let port = options.port;
+    if options.stdio {
+        let stream = dialer.connect(&options.node, &port).await?;
         let id = stream.id().to_owned();
         let (done, ()) = tokio::join!(forward::stdio(stream), session.close());
-        return dialer.explain(&id, &it.node, done).await;
+        return dialer.explain(&id, &options.node, done).await;
     }
     features::require(client, Feature::Ports, "a connection to a node").await?;
     let node = client
         .get_node(GetNodeRequest {
-            device_id: it.node,
+            device_id: options.node,
             read: None,
         })
         .await?
         .node
         .unwrap_or_default();
-    let (id, name) = (node.device_id, node.name);
+    let id = node.device_id;
+    let name = node.name;
     if !is_allowed(client, &id, &port).await? || node.revoked {
         // The refusal has the error code and the next step.
         dialer.connect(&id, &port).await?;
@@ -79,7 +82,7 @@ pub(super) async fn run(global: &Global, session: Session, it: Connect) -> Resul
             node.status
         ));
     }
-    let listener = it.listen.bind().await?;
+    let listener = options.listen.bind().await?;
     let local = listener.local_addr()?;
     let listening =
         json!({ "node": name, "device_id": id, "name": port, "address": local, "port": local.port() });
@@ -89,12 +92,10 @@ pub(super) async fn run(global: &Global, session: Session, it: Connect) -> Resul
     )?;
     session.close().await;
     loop {
-        let (local, dialer, id, port) = (
-            forward::accept(&listener).await,
-            dialer.clone(),
-            id.clone(),
-            port.clone(),
-        );
+        let local = forward::accept(&listener).await;
+        let dialer = dialer.clone();
+        let id = id.clone();
+        let port = port.clone();
         tokio::spawn(async move { forward::copy(local, dialer.connect(&id, &port).await).await });
     }
 }

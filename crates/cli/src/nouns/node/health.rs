@@ -19,32 +19,37 @@ use crate::shared::output::time::{Moment, millis, parse_limit, span};
 use crate::shared::output::{Out, Source, note};
 
 const CHECKS: &[Field<wire::CheckInfo>] = &[
-    column("NODE").cell(|it, _| it.node.clone()),
-    column("CHECK").cell(|it, _| it.check.clone()),
-    column("STATE").cell(|it, _| {
-        let marks = [(it.stale, ",stale"), (it.silenced_until_ms > 0, ",silenced")];
-        marks
-            .into_iter()
-            .filter(|mark| mark.0)
-            .fold(it.state.clone(), |all, mark| all + mark.1)
+    column("NODE").cell(|check, _| check.node.clone()),
+    column("CHECK").cell(|check, _| check.check.clone()),
+    column("STATE").cell(|check, _| {
+        let mut state = check.state.clone();
+        if check.stale {
+            state.push_str(",stale");
+        }
+        if check.silenced_until_ms > 0 {
+            state.push_str(",silenced");
+        }
+        state
     }),
-    wide("SILENCE ENDS").cell(|it, now| Moment(it.silenced_until_ms).to_text(now)),
-    wide("DEVICE").cell(|it, _| it.device_id.clone()),
-    text("CAUSE").cell(|it, _| it.cause.clone()),
+    wide("SILENCE ENDS").cell(|check, now| Moment(check.silenced_until_ms).to_text(now)),
+    wide("DEVICE").cell(|check, _| check.device_id.clone()),
+    text("CAUSE").cell(|check, _| check.cause.clone()),
 ];
 
 const SILENCES: &[Field<wire::SilenceInfo>] = &[
-    column("CHECK").cell(|it, _| it.check.clone()),
-    column("NODES").cell(|it, _| {
-        [&it.node, &it.selector]
-            .into_iter()
-            .find(|it| !it.is_empty())
-            .map_or("all", |it| it)
-            .to_owned()
+    column("CHECK").cell(|silence, _| silence.check.clone()),
+    column("NODES").cell(|silence, _| {
+        if !silence.node.is_empty() {
+            silence.node.clone()
+        } else if !silence.selector.is_empty() {
+            silence.selector.clone()
+        } else {
+            "all".to_owned()
+        }
     }),
-    column("ENDS").cell(|it, now| Moment(it.until_ms).to_text(now)),
-    column("BY").cell(|it, _| it.by.clone()),
-    text("REASON").cell(|it, _| it.reason.clone()),
+    column("ENDS").cell(|silence, now| Moment(silence.until_ms).to_text(now)),
+    column("BY").cell(|silence, _| silence.by.clone()),
+    text("REASON").cell(|silence, _| silence.reason.clone()),
 ];
 
 /// The options of `palyra node health`.
@@ -155,7 +160,7 @@ pub(super) async fn list(client: &Client, out: Out, list: List) -> Result {
         ..Default::default()
     };
     let (mut checks, source) = fetch(client, request.clone(), usize::MAX).await?;
-    checks.sort_by_cached_key(|it| (std::cmp::Reverse(Health::parse(&it.state)), it.node.clone()));
+    checks.sort_by_cached_key(|check| (std::cmp::Reverse(Health::parse(&check.state)), check.node.clone()));
     out.messages(&checks, CHECKS, source)?;
     if request.node.is_empty() && out.format.is_table() {
         note_absent(client, request.selector.clone()).await?;
@@ -183,17 +188,17 @@ pub(super) async fn silences(client: &Client, out: Out) -> Result {
     out.messages(&answer.silences, SILENCES, answer.read.into())
 }
 
-pub(super) async fn silence(global: &Global, client: &Client, it: Silence) -> Result {
+pub(super) async fn silence(global: &Global, client: &Client, options: Silence) -> Result {
     require(client).await?;
-    let done = format!("{} for {}", it.scope.check, span(millis(it.duration)));
+    let done = format!("{} for {}", options.scope.check, span(millis(options.duration)));
     let request = wire::SilenceCheckRequest {
         request_id: global.request_id(),
-        check: it.scope.check,
-        node: it.scope.node.unwrap_or_default(),
-        selector: it.scope.labels.selector().to_string(),
-        all: it.scope.all,
-        duration_ms: millis(it.duration),
-        reason: it.reason.unwrap_or_default(),
+        check: options.scope.check,
+        node: options.scope.node.unwrap_or_default(),
+        selector: options.scope.labels.selector().to_string(),
+        all: options.scope.all,
+        duration_ms: millis(options.duration),
+        reason: options.reason.unwrap_or_default(),
     };
     let answer = client.silence_check(request).await?;
     answer
@@ -205,16 +210,16 @@ pub(super) async fn silence(global: &Global, client: &Client, it: Silence) -> Re
         .message(&answer, answer.write.into(), &[("silenced", done)])
 }
 
-pub(super) async fn unsilence(global: &Global, client: &Client, it: Scope) -> Result {
+pub(super) async fn unsilence(global: &Global, client: &Client, scope: Scope) -> Result {
     require(client).await?;
     let request = wire::UnsilenceCheckRequest {
         request_id: global.request_id(),
-        check: it.check.clone(),
-        node: it.node.unwrap_or_default(),
-        selector: it.labels.selector().to_string(),
+        check: scope.check.clone(),
+        node: scope.node.unwrap_or_default(),
+        selector: scope.labels.selector().to_string(),
     };
     let answer = client.unsilence_check(request).await?;
     global
         .out()
-        .message(&answer, answer.write.into(), &[("unsilenced", it.check)])
+        .message(&answer, answer.write.into(), &[("unsilenced", scope.check)])
 }

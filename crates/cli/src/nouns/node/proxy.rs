@@ -68,24 +68,27 @@ struct Proxy {
     failing: Mutex<BTreeSet<String>>,
 }
 
-pub(super) async fn run(global: &Global, session: Session, it: Options) -> Result {
+pub(super) async fn run(global: &Global, session: Session, options: Options) -> Result {
     features::require(&session.client, Feature::Ports, "a connection to a node").await?;
     // Each machine takes two file descriptors, and the usual soft limit is 1024.
     let _ = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     let proxy = Arc::new(Proxy {
         dialer: Dialer::new(global, &session),
-        port: it.port,
-        selector: it.labels.selector(),
+        port: options.port,
+        selector: options.labels.selector(),
         targets: watch::Sender::default(),
         opening: Semaphore::new(OPENING_MAX),
         failing: Mutex::default(),
     });
     let nodes = proxy.refresh().await?;
     proxy.check_access(&session.client, &nodes).await?;
-    let (count, listener) = (nodes.len(), it.listen.bind().await?);
-    let (local, port) = (listener.local_addr()?, &proxy.port);
-    let (socks, discovery) = (format!("socks5://{local}"), format!("http://{local}/targets"));
+    let count = nodes.len();
+    let listener = options.listen.bind().await?;
+    let local = listener.local_addr()?;
+    let port = &proxy.port;
+    let socks = format!("socks5://{local}");
+    let discovery = format!("http://{local}/targets");
     let text = format!(
         "Nodes with the port {port}: {count}\nProxy: {socks}\nService discovery: {discovery}\nPress Ctrl-C to stop.\n"
     );
@@ -109,28 +112,33 @@ pub(super) async fn run(global: &Global, session: Session, it: Options) -> Resul
 /// The targets in the format of `http_sd_configs`. A machine that is offline stays a target, so that its `up` is 0.
 fn targets(nodes: &[NodeInfo]) -> Value {
     let mut uses = BTreeMap::<_, u32>::new();
+    for node in nodes {
+        *uses.entry(&node.name).or_default() += 1;
+    }
     nodes
         .iter()
-        .for_each(|it| *uses.entry(&it.name).or_default() += 1);
-    let group = |it: &NodeInfo| {
-        let labels = it
-            .operator_labels
-            .iter()
-            .map(|(key, value)| (format!("__meta_palyra_label_{}", identifier(key)), value));
-        let instance = if uses[&it.name] > 1 {
-            &it.device_id
-        } else {
-            &it.name
-        };
-        let own = [
-            ("instance", instance),
-            ("__meta_palyra_id", &it.device_id),
-            ("__meta_palyra_status", &it.status),
-        ];
-        let labels = BTreeMap::from_iter(labels.chain(own.map(|(name, value)| (name.to_owned(), value))));
-        json!({ "targets": [format!("{}.{SUFFIX}", it.device_id)], "labels": labels })
+        .map(|node| target_group(node, uses[&node.name] > 1))
+        .collect()
+}
+
+/// The target group of one node. Its `instance` label is the node's name, or its id if another node has the same name.
+fn target_group(node: &NodeInfo, is_name_shared: bool) -> Value {
+    let labels = node
+        .operator_labels
+        .iter()
+        .map(|(key, value)| (format!("__meta_palyra_label_{}", identifier(key)), value));
+    let instance = if is_name_shared {
+        &node.device_id
+    } else {
+        &node.name
     };
-    nodes.iter().map(group).collect()
+    let own = [
+        ("instance", instance),
+        ("__meta_palyra_id", &node.device_id),
+        ("__meta_palyra_status", &node.status),
+    ];
+    let labels = BTreeMap::from_iter(labels.chain(own.map(|(name, value)| (name.to_owned(), value))));
+    json!({ "targets": [format!("{}.{SUFFIX}", node.device_id)], "labels": labels })
 }
 
 impl Proxy {
@@ -155,7 +163,7 @@ impl Proxy {
             .call(|client| async { client.whoami().await.map(|_| client) })
             .await?;
         let (mut nodes, _) = labels::nodes(&client, "", &self.selector, ALL).await?;
-        nodes.retain(|it| !it.revoked && it.ports.contains(&self.port));
+        nodes.retain(|node| !node.revoked && node.ports.contains(&self.port));
         self.targets.send_replace(targets(&nodes).to_string());
         if nodes.len() > TARGETS_MAX {
             let message = format!(
@@ -217,7 +225,7 @@ impl Proxy {
                 .await?
                 .node;
             node = found
-                .filter(|it| labels::is_selected(&self.selector, it))
+                .filter(|info| labels::is_selected(&self.selector, info))
                 .ok_or_else(outside)?
                 .device_id;
         }
@@ -256,19 +264,20 @@ impl Proxy {
     /// Responds to one HTTP request.
     async fn discover(&self, mut local: TcpStream) -> io::Result<()> {
         let is_loopback = local.local_addr()?.ip().is_loopback();
-        let (mut lines, mut head) = (BufReader::new((&mut local).take(16 * 1024)).lines(), Vec::new());
-        while let Some(line) = lines.next_line().await?.filter(|it| !it.is_empty()) {
+        let mut lines = BufReader::new((&mut local).take(16 * 1024)).lines();
+        let mut head = Vec::new();
+        while let Some(line) = lines.next_line().await?.filter(|line| !line.is_empty()) {
             head.push(line.to_lowercase());
         }
         // A web page can point its own name at a loopback address, and must not read the list of machines.
         let host = head
             .iter()
-            .find_map(|it| palyra_pki::Address::read(it.strip_prefix("host:")?.trim(), 80).ok());
-        let is_local =
-            host.is_some_and(|it| it.host() == "localhost" || it.plain_host().parse::<IpAddr>().is_ok());
-        let (status, body) = match head.first().is_some_and(|it| it.starts_with("get /targets"))
-            && (is_local || !is_loopback)
-        {
+            .find_map(|line| palyra_pki::Address::read(line.strip_prefix("host:")?.trim(), 80).ok());
+        let is_local = host.is_some_and(|address| {
+            address.host() == "localhost" || address.plain_host().parse::<IpAddr>().is_ok()
+        });
+        let asks_for_targets = head.first().is_some_and(|line| line.starts_with("get /targets"));
+        let (status, body) = match asks_for_targets && (is_local || !is_loopback) {
             true => ("200 OK", self.targets.borrow().clone()),
             false => (
                 "404 Use socks5:// for the proxy, and http://IP:PORT/targets for discovery",
@@ -311,8 +320,9 @@ mod tests {
     #[tokio::test]
     async fn socks_request_is_read_exactly_or_not_at_all() {
         for length in 0..=u8::MAX {
-            let (host, methods, command) =
-                ("n".repeat(length.into()), length.wrapping_mul(31), 1 + length % 2);
+            let host = "n".repeat(length.into());
+            let methods = length.wrapping_mul(31);
+            let command = 1 + length % 2;
             let parts = [
                 &[SOCKS, methods][..],
                 &vec![0; methods.into()],

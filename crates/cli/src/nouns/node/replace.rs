@@ -84,21 +84,29 @@ pub(super) async fn run(global: &Global, client: &Client, replace: Replace) -> R
     }
 }
 
-fn effects(it: &ReplaceDeviceResponse) -> Vec<(&'static str, String)> {
-    let labels = Vec::from_iter(it.labels.iter().map(|(name, value)| format!("{name}={value}")));
+fn effects(response: &ReplaceDeviceResponse) -> Vec<(&'static str, String)> {
+    let labels = Vec::from_iter(
+        response
+            .labels
+            .iter()
+            .map(|(name, value)| format!("{name}={value}")),
+    );
     vec![
-        ("name", it.name.clone()),
+        ("name", response.name.clone()),
         (
             "new machine",
-            format!("{} ({})", it.new_name_before, it.new_device_id),
+            format!("{} ({})", response.new_name_before, response.new_device_id),
         ),
-        ("old machine", format!("{} ({})", it.old_name_after, it.device_id)),
+        (
+            "old machine",
+            format!("{} ({})", response.old_name_after, response.device_id),
+        ),
         ("labels", labels.join(",")),
-        ("team", it.team.clone()),
-        ("overrides in", it.overrides.join(", ")),
-        ("secrets", it.secrets.join(", ")),
-        ("schedules", it.schedules.join(", ")),
-        ("saved data", it.saved_data.join(", ")),
-        ("rotate secrets", it.secrets_to_rotate.join(", ")),
+        ("team", response.team.clone()),
+        ("overrides in", response.overrides.join(", ")),
+        ("secrets", response.secrets.join(", ")),
+        ("schedules", response.schedules.join(", ")),
+        ("saved data", response.saved_data.join(", ")),
+        ("rotate secrets", response.secrets_to_rotate.join(", ")),
     ]
 }

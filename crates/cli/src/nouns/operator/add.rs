@@ -158,7 +158,7 @@ async fn add_person(global: &Global, session: &Session, add: Add, mut request: A
     })?;
     let json = credential.to_json().map_err(|error| defect(&error))?;
     write_private(&path, json.as_bytes())?;
-    place.keep();
+    place.persist();
     teams::note_new(&answer.new_teams);
     if add.ttl.is_some() && add.terms.expires.is_none() {
         let name = &add.name;
@@ -206,7 +206,8 @@ impl Destination<'_> {
         }
     }
 
-    fn keep(mut self) {
+    /// Keeps the file, which would otherwise be removed on drop.
+    fn persist(mut self) {
         self.0 = None;
     }
 }

@@ -153,7 +153,10 @@ impl Transfer {
 async fn announce_deletion(client: &Client, operator: &str, yes: bool) -> Result<Option<String>> {
     let scope = format!("operator:{operator}");
     let scopes = client.memory_status().await.unwrap_or_default().scopes;
-    let Some(found) = scopes.iter().find(|it| it.name == scope && it.items > 0) else {
+    let Some(found) = scopes
+        .iter()
+        .find(|listed| listed.name == scope && listed.items > 0)
+    else {
         return Ok(None);
     };
     let noun = if found.items == 1 { "item" } else { "items" };

@@ -74,26 +74,26 @@ impl Set {
             return dry_run::show(global, client, Change::Operator(request)).await;
         }
         let answer = client.set_operator(request).await?;
-        let it = answer.operator.unwrap_or_default();
+        let operator = answer.operator.unwrap_or_default();
         teams::note_new(&answer.new_teams);
-        match rights::cell(&it.teams, it.work_only, &it.allow).as_str() {
-            "" => note(&format!("{} has no limit now", it.name)),
-            limits => note(&format!("{} is now limited to: {limits}", it.name)),
+        match rights::cell(&operator.teams, operator.work_only, &operator.allow).as_str() {
+            "" => note(&format!("{} has no limit now", operator.name)),
+            limits => note(&format!("{} is now limited to: {limits}", operator.name)),
         }
-        if it.expires_at_ms != 0 {
+        if operator.expires_at_ms != 0 {
             note(&format!(
                 "{} expires {}",
-                it.name,
-                Moment(it.expires_at_ms).to_text(wall_ms())
+                operator.name,
+                Moment(operator.expires_at_ms).to_text(wall_ms())
             ));
         }
-        if present.is_some() && present != it.pipeline {
+        if present.is_some() && present != operator.pipeline {
             note("the tokens of earlier sign-ins are revoked, so a running job must sign in again");
         }
-        if it.company.is_some() {
+        if operator.company.is_some() {
             note("warning: at their next sign-in, their company groups set the limits again");
         }
-        let fact = ("operator", it.name.as_str());
+        let fact = ("operator", operator.name.as_str());
         stopped::print(
             global.out(),
             fact,

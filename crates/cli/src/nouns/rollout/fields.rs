@@ -33,7 +33,7 @@ fn flatten(name: String, value: &Value, row: &mut Row) {
     match value {
         Value::Object(fields) => fields
             .iter()
-            .for_each(|(key, it)| flatten(format!("{name}.{key}"), it, row)),
+            .for_each(|(key, nested)| flatten(format!("{name}.{key}"), nested, row)),
         _ => row.push((name, value.clone())),
     }
 }
@@ -43,7 +43,7 @@ fn row_of(target: &TargetInfo) -> Row {
         ("node".to_owned(), target.node.clone().into()),
         ("job".to_owned(), target.state.clone().into()),
     ];
-    match json::parse(target.result.as_ref().map_or(&[][..], |it| &it.output)) {
+    match json::parse(target.result.as_ref().map_or(&[][..], |result| &result.output)) {
         Ok(Value::Object(fields)) if target.state == "succeeded" => {
             for (name, value) in fields {
                 let is_taken = ["node", "job"].contains(&name.as_str());
@@ -64,12 +64,12 @@ fn row_of(target: &TargetInfo) -> Row {
 
 fn field<'a>(row: &'a Row, name: &str) -> Option<&'a Value> {
     row.iter()
-        .find(|it| it.0 == name && !it.1.is_null())
-        .map(|it| &it.1)
+        .find(|(key, value)| key == name && !value.is_null())
+        .map(|(_, value)| value)
 }
 
 fn cell(row: &Row, name: &str) -> String {
-    let text = |it| json::string(it).map_or_else(|| json::write(it), str::to_owned);
+    let text = |value| json::string(value).map_or_else(|| json::write(value), str::to_owned);
     field(row, name).map(text).unwrap_or_default()
 }
 
@@ -78,7 +78,7 @@ fn sort(rows: &mut [Row], name: &str, is_descending: bool) {
     let number = |row: &Row| {
         field(row, name)
             .and_then(json::number)
-            .and_then(|it| it.parse().ok())
+            .and_then(|digits| digits.parse().ok())
             .unwrap_or(f64::NAN)
     };
     rows.sort_by_cached_key(|row| natural(&cell(row, name)));
@@ -94,18 +94,18 @@ fn natural(text: &str) -> Vec<(usize, Vec<u8>)> {
     let runs = text
         .as_bytes()
         .chunk_by(|one, other| one.is_ascii_digit() == other.is_ascii_digit());
-    let key = |run: &[u8]| {
-        let rest = Vec::from_iter(run.iter().copied().skip_while(|byte| *byte == b'0'));
-        (
-            if run[0].is_ascii_digit() {
-                rest.len()
-            } else {
-                usize::MAX
-            },
-            rest,
-        )
+    runs.map(run_key).collect()
+}
+
+/// The sort key of one run. Digits sort by their count without leading zeros first, and before any other text.
+fn run_key(run: &[u8]) -> (usize, Vec<u8>) {
+    let significant = Vec::from_iter(run.iter().copied().skip_while(|byte| *byte == b'0'));
+    let rank = if run[0].is_ascii_digit() {
+        significant.len()
+    } else {
+        usize::MAX
     };
-    runs.map(key).collect()
+    (rank, significant)
 }
 
 impl TableArgs {
@@ -125,40 +125,37 @@ impl TableArgs {
     }
 
     pub(super) fn print(&self, out: Out, targets: &[TargetInfo]) -> Result {
-        let (mut rows, mut seen) = (
-            Vec::from_iter(targets.iter().map(row_of)),
-            std::collections::BTreeSet::new(),
-        );
+        let mut rows = Vec::from_iter(targets.iter().map(row_of));
+        let mut seen = std::collections::BTreeSet::new();
         let all = Vec::from_iter(
             rows.iter()
                 .flatten()
-                .filter(|it| seen.insert(&it.0))
-                .map(|it| it.0.clone()),
+                .map(|(name, _)| name)
+                .filter(|name| seen.insert(*name))
+                .cloned(),
         );
         let find = |typed: &str| {
             let same = all
                 .iter()
-                .find(|it| *it == typed)
-                .or(all.iter().find(|it| it.eq_ignore_ascii_case(typed.trim())));
+                .find(|name| *name == typed)
+                .or(all.iter().find(|name| name.eq_ignore_ascii_case(typed.trim())));
             same.cloned().unwrap_or_else(|| {
                 note(&format!("warning: no result has the field {typed}"));
                 typed.to_owned()
             })
         };
-        let mut shown = Vec::from_iter(
-            all.iter()
-                .take(if self.columns.is_empty() {
-                    2 + FIELDS_MAX
-                } else {
-                    2
-                })
-                .cloned(),
-        );
+        // The node and the job's state are always shown.
+        let default_count = if self.columns.is_empty() {
+            2 + FIELDS_MAX
+        } else {
+            2
+        };
+        let mut shown = Vec::from_iter(all.iter().take(default_count).cloned());
         shown.extend(Vec::from_iter(
             self.columns
                 .iter()
-                .map(|it| find(it))
-                .filter(|it| !shown.contains(it)),
+                .map(|typed| find(typed))
+                .filter(|name| !shown.contains(name)),
         ));
         if self.columns.is_empty() && all.len() > shown.len() {
             note(&format!(
@@ -177,23 +174,23 @@ impl TableArgs {
         let cells = |text: fn(&str) -> String| {
             Vec::from_iter(
                 rows.iter()
-                    .map(|row| Vec::from_iter(shown.iter().map(|it| text(&cell(row, it))))),
+                    .map(|row| Vec::from_iter(shown.iter().map(|name| text(&cell(row, name))))),
             )
         };
         if out.format == Format::Csv {
-            let header = Vec::from_iter(shown.iter().map(|it| csv::verbatim(it)));
+            let header = Vec::from_iter(shown.iter().map(|name| csv::verbatim(name)));
             return out.write(&String::from_iter(
                 [header]
                     .iter()
                     .chain(&cells(csv::verbatim))
-                    .map(|it| csv::line(it)),
+                    .map(|row| csv::line(row)),
             ));
         }
         // The titles live until the program exits, which it does after this table.
         let columns = Vec::from_iter(
             shown
                 .iter()
-                .map(|it| column(harmless(&abridged(it)).to_uppercase().leak())),
+                .map(|name| column(harmless(&abridged(name)).to_uppercase().leak())),
         );
         out.write(&draw(&columns, &cells(abridged), out.style, true))
     }

@@ -54,7 +54,8 @@ impl Writer {
         let text = match (kind, indent) {
             (0, _) if !self.anchors.is_empty() => return format!("*a{}", self.below(self.anchors.len())),
             (1, Some(indent)) => {
-                let (style, end) = (["|", ">"][self.below(2)], self.pick("|-|+"));
+                let style = ["|", ">"][self.below(2)];
+                let end = self.pick("|-|+");
                 format!("{style}{end}\n{indent}one\n{indent}# two\n\n{indent}  three")
             }
             (..3, _) => self.pick(SCALARS).to_owned(),
@@ -68,7 +69,8 @@ impl Writer {
     }
 
     fn collection(&mut self, is_table: bool, depth: usize, indent: Option<&str>) -> String {
-        let (deeper, mut parts) = (indent.map(|indent| format!("{indent}  ")), Vec::new());
+        let deeper = indent.map(|indent| format!("{indent}  "));
+        let mut parts = Vec::new();
         let base = self.below(self.anchors.len() + 1);
         if is_table && self.anchors.get(base) == Some(&true) {
             parts.push(format!(
@@ -84,10 +86,8 @@ impl Writer {
             };
             parts.push(format!("{lead}{}", self.value(depth, deeper.as_deref())));
         }
-        let (gap, [open, close]) = (
-            self.pick("| |\n|\n   | # note\n "),
-            [["[", "]"], ["{", "}"]][usize::from(is_table)],
-        );
+        let gap = self.pick("| |\n|\n   | # note\n ");
+        let [open, close] = [["[", "]"], ["{", "}"]][usize::from(is_table)];
         match indent {
             Some(indent) => String::from_iter(parts.iter().map(|part| format!("\n{indent}{part}"))),
             None => format!("{open}{gap}{}{gap}{close}", parts.join(&format!(",{gap}"))),
@@ -139,7 +139,8 @@ fn alias_takes_the_latest_anchor_of_its_name() {
 
 #[test]
 fn json_that_is_not_yaml_is_read() {
-    let (key, raw) = ("k".repeat(2000), "\u{7f}\u{85}\u{9f} \u{2028} \u{feff}\u{ffff}");
+    let key = "k".repeat(2000);
+    let raw = "\u{7f}\u{85}\u{9f} \u{2028} \u{feff}\u{ffff}";
     let text = format!(
         "\t{{\n\t\"{key}\"\n\t:\t[\"\\ud83d\\ude00\\/\", \"{raw}\", 1e999],\"input\":{{\"<<\":{{}}}}}}"
     );

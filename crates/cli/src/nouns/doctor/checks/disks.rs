@@ -11,7 +11,8 @@ const SYNC_SLOW_US: u64 = 250_000;
 pub(super) fn latency(facts: &Facts, found: &mut Findings) -> Option<String> {
     let measured = || facts.vitals().filter(|(_, vitals)| vitals.recent_syncs > 0);
     for (name, vitals) in measured() {
-        let (median, p99) = (vitals.sync_median_us, vitals.sync_p99_us);
+        let median = vitals.sync_median_us;
+        let p99 = vitals.sync_p99_us;
         if median > SYNC_MEDIAN_US || p99 > SYNC_SLOW_US {
             let evidence = format!(
                 "its last {} syncs took {} in the median, {} at p99",
