@@ -9,7 +9,8 @@ fn version_option_prints_the_release_and_the_commit() {
         .arg("--version")
         .output()
         .unwrap();
-    let (release, commit) = (env!("CARGO_PKG_VERSION"), palyra_version::COMMIT);
+    let release = env!("CARGO_PKG_VERSION");
+    let commit = palyra_version::COMMIT;
     assert_eq!(
         String::from_utf8(output.stdout).unwrap(),
         format!("palyra-agent {release} ({commit})\n")

@@ -82,8 +82,8 @@ fn name_of(check: &Capability) -> &str {
     check.name.trim_start_matches(health::PREFIX)
 }
 
-fn is_shipped(it: &Capability) -> bool {
-    matches!(&it.action, Action::Program(program) if standard_call(&program.args).is_some())
+fn is_shipped(check: &Capability) -> bool {
+    matches!(&check.action, Action::Program(program) if standard_call(&program.args).is_some())
 }
 
 impl Checks {
@@ -103,15 +103,18 @@ impl Checks {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the definitions. An unchanged check keeps running. While the files have a `fault`, a check that is
-    /// missing may be its victim, and so becomes `unknown`. Only [`Checks::result`] runs those `on_trial`.
+    /// Replaces the definitions. An unchanged check keeps running. While the files have a `fault`, a check may be
+    /// missing because of that fault, and so becomes `unknown`. Only [`Checks::result`] runs those `on_trial`.
     pub(crate) fn set(self: &Arc<Self>, checks: Vec<Capability>, on_trial: &[String], fault: Option<&str>) {
         let mut running = self.running();
-        running.retain(|name, it| checks.contains(&it.check) && it.is_on_trial == on_trial.contains(name));
+        running.retain(|name, entry| {
+            checks.contains(&entry.check) && entry.is_on_trial == on_trial.contains(name)
+        });
         for check in checks {
             running.entry(name_of(&check).to_owned()).or_insert_with(|| {
-                let (mut task, (requests, asked)) = (JoinSet::new(), mpsc::channel(4));
-                let is_on_trial = on_trial.iter().any(|it| it == name_of(&check));
+                let mut task = JoinSet::new();
+                let (requests, asked) = mpsc::channel(4);
+                let is_on_trial = on_trial.iter().any(|name| name == name_of(&check));
                 let latest = Arc::<Latest>::default();
                 if !is_on_trial {
                     task.spawn(repeat(
@@ -184,9 +187,9 @@ impl Checks {
         if *job == Outcome::Detached {
             return;
         }
-        let ask = |it: &Running| {
+        let ask = |running: &Running| {
             let (done, finished) = oneshot::channel();
-            (is_shipped(&it.check) && it.requests.try_send(done).is_ok()).then_some(finished)
+            (is_shipped(&running.check) && running.requests.try_send(done).is_ok()).then_some(finished)
         };
         let asked = Vec::from_iter(self.running().values().filter_map(ask));
         drop(timeout(REFRESH_WAIT, futures::future::join_all(asked)).await);
@@ -201,7 +204,7 @@ fn change<T>(checks: &Checks, edit: impl FnOnce(&mut BTreeMap<String, Reading>) 
     let mut states = checks.states.lock().unwrap_or_else(PoisonError::into_inner);
     let stored = || {
         data()
-            .and_then(|it| it.read_json(STORED))
+            .and_then(|dir| dir.read_json(STORED))
             .ok()
             .flatten()
             .unwrap_or_default()
@@ -220,10 +223,10 @@ fn change<T>(checks: &Checks, edit: impl FnOnce(&mut BTreeMap<String, Reading>) 
             .entry(SAVED_DATA_CHECK.to_owned())
             .or_insert(Reading { code: 2, cause });
     }
-    let facts = reported.iter().flat_map(|(name, it)| {
+    let facts = reported.iter().flat_map(|(name, reading)| {
         [
-            (format!("{CHECK}{name}"), it.state().as_str().to_owned()),
-            (format!("{CAUSE}{name}"), it.cause.clone()),
+            (format!("{CHECK}{name}"), reading.state().as_str().to_owned()),
+            (format!("{CAUSE}{name}"), reading.cause.clone()),
         ]
     });
     checks.facts.set(
@@ -231,7 +234,7 @@ fn change<T>(checks: &Checks, edit: impl FnOnce(&mut BTreeMap<String, Reading>) 
         facts.filter(|(_, value)| !value.is_empty()).collect(),
     );
     if before != *states
-        && let Err(error) = data().and_then(|it| it.write_json(STORED, states, 0o600))
+        && let Err(error) = data().and_then(|dir| dir.write_json(STORED, states, 0o600))
     {
         tracing::warn!(%error, "the states of the checks could not be stored");
     }
@@ -244,9 +247,11 @@ async fn repeat(
     latest: Arc<Latest>,
     mut asked: mpsc::Receiver<oneshot::Sender<()>>,
 ) {
-    let (mut damper, mut request) = (Damper::new(is_shipped(&check)), None);
+    let mut damper = Damper::new(is_shipped(&check));
+    let mut request = None;
     while let Some(checks) = checks.upgrade() {
-        let (begun, name) = (Instant::now(), name_of(&check).to_owned());
+        let begun = Instant::now();
+        let name = name_of(&check).to_owned();
         let reading = reading_of(latest.get(&checks, &check, true).await);
         let step = move || {
             // A reload may have removed the check meanwhile.

@@ -58,7 +58,8 @@ async fn send(request: &Request) -> Result<Stream, String> {
 
 /// Reads a response: the program's log, a zero byte, and the result.
 async fn receive(stream: Stream, log: impl Fn(&[u8])) -> Option<StoredResult> {
-    let (mut stream, mut result) = (BufReader::new(stream), Vec::new());
+    let mut stream = BufReader::new(stream);
+    let mut result = Vec::new();
     while *stream.fill_buf().await.ok()?.first()? != 0 {
         let length = stream.buffer().iter().take_while(|byte| **byte != 0).count();
         log(&stream.buffer()[..length]);
@@ -75,7 +76,7 @@ async fn receive(stream: Stream, log: impl Fn(&[u8])) -> Option<StoredResult> {
 fn run_of(capability: &Capability) -> Run {
     Run {
         capability: capability.name.clone(),
-        bundle: capability.user.as_ref().and_then(|it| it.bundle.clone()),
+        bundle: capability.user.as_ref().and_then(|user| user.bundle.clone()),
         ..Run::default()
     }
 }
@@ -184,7 +185,7 @@ async fn follow(
     let agent_stopped = async {
         if stopped(stop).await == Stop::Cancelled {
             cancel(&task.id).await;
-            drop(stop.wait_for(|it| *it == Some(Stop::Agent)).await);
+            drop(stop.wait_for(|reason| *reason == Some(Stop::Agent)).await);
         }
     };
     let result = tokio::select! {

@@ -113,7 +113,7 @@ impl Settings {
 
     /// The settings, if the runner serves the agent in `data`.
     pub fn of(data: &Path) -> Option<Settings> {
-        Settings::read().ok().filter(|it| it.data_dir == data)
+        Settings::read().ok().filter(|settings| settings.data_dir == data)
     }
 
     /// Checks that only root and the job's own `user` can change its program, its directory and the files in its
@@ -125,16 +125,21 @@ impl Settings {
         if program.data_paths == [Path::new("/")] {
             return Ok(());
         }
-        let is_code = |path: &PathBuf| !program.data_paths.iter().any(|it| path.starts_with(dir.join(it)));
+        let is_code = |path: &PathBuf| {
+            !program
+                .data_paths
+                .iter()
+                .any(|data| path.starts_with(dir.join(data)))
+        };
         let scripts = program
             .args
             .iter()
-            .map(|it| dir.join(it))
-            .filter(|it| it.is_file());
+            .map(|arg| dir.join(arg))
+            .filter(|path| path.is_file());
         let strict = scripts
             .chain([dir.to_owned()])
             .filter(is_code)
-            .map(|it| check_owner(&it, user));
+            .map(|path| check_owner(&path, user));
         // The agent's own variables, such as its HOME, are not those of the job.
         let mentioned = palyra_capability::mentions(
             &Program {
@@ -145,12 +150,10 @@ impl Settings {
         );
         let others = mentioned
             .into_iter()
-            .filter(|it| is_code(it) && user != self.unit);
-        let checked: Result<(), String> = strict
-            .chain(
-                others.map(|it| check_not_of_service(&it).and_then(|()| check_not_owned_by(&it, &self.unit))),
-            )
-            .collect();
+            .filter(|path| is_code(path) && user != self.unit);
+        let others = others
+            .map(|path| check_not_of_service(&path).and_then(|()| check_not_owned_by(&path, &self.unit)));
+        let checked: Result<(), String> = strict.chain(others).collect();
         checked.map_err(|why| format!("{why}, or list it in `data_paths` if it holds no code"))
     }
 
@@ -188,10 +191,13 @@ fn check_not_of_service(path: &Path) -> Result<(), String> {
 /// Appends the files in [`DEFINITIONS`], in the order of their names.
 pub fn with_definitions(mut files: Vec<PathBuf>) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(DEFINITIONS).into_iter().flatten().flatten();
-    let shown = entries.filter(|it| !it.file_name().as_encoded_bytes().starts_with(b"."));
-    let mut found = Vec::from_iter(shown.map(|it| it.path()));
-    found
-        .retain(|it| it.extension().is_some_and(|it| it.eq_ignore_ascii_case("toml")) && !files.contains(it));
+    let shown = entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+    let mut found = Vec::from_iter(shown.map(|entry| entry.path()));
+    found.retain(|path| {
+        path.extension()
+            .is_some_and(|extension| extension.eq_ignore_ascii_case("toml"))
+            && !files.contains(path)
+    });
     found.sort();
     files.extend(found);
     files
@@ -372,11 +378,11 @@ pub fn copies(name: &str) -> Vec<Installed> {
 pub fn has_agent(version: &palyra_bundle::Version) -> bool {
     copies(palyra_bundle::AGENT)
         .iter()
-        .any(|it| it.version == *version)
+        .any(|copy| copy.version == *version)
 }
 
 fn copy_of((name, digest): &(String, String)) -> Result<Installed, String> {
-    let found = copies(name).into_iter().find(|it| it.digest == *digest);
+    let found = copies(name).into_iter().find(|copy| copy.digest == *digest);
     found.ok_or_else(|| format!("the root runner lacks this version of {name}; install the bundle again"))
 }
 

@@ -81,8 +81,8 @@ pub async fn run() -> Result<()> {
 fn launch(agent: Option<Version>) {
     let installed: Option<Version> = env!("CARGO_PKG_VERSION").parse().ok();
     let mut newer = copies(AGENT);
-    newer.retain(|it| Some(&it.version) > installed.as_ref());
-    let same = newer.iter().find(|it| Some(&it.version) == agent.as_ref());
+    newer.retain(|copy| Some(&copy.version) > installed.as_ref());
+    let same = newer.iter().find(|copy| Some(&copy.version) == agent.as_ref());
     if let Some(copy) = same
         .or(newer.first())
         .filter(|_| agent != installed || newer.len() > 1)
@@ -100,7 +100,9 @@ pub(super) fn command(program: &Path, version: &str) -> std::process::Command {
 }
 
 async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, Refusal> {
-    let (settings, mut from, mut line) = (Settings::read()?, BufReader::new(stream), Vec::new());
+    let settings = Settings::read()?;
+    let mut from = BufReader::new(stream);
+    let mut line = Vec::new();
     let _ = from
         .by_ref()
         .take(4 * MAX_OUTPUT as u64)
@@ -116,7 +118,8 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, Refusal> {
             let outcome = execute(&settings, &request, stream, &mut from).await;
             let outcome = outcome.unwrap_or_else(|why| Outcome::rejected("runner_refused", why));
             if let Some((mut file, result)) = file.zip(outcome.clone().into_result(&request.job)) {
-                let (name, job) = (request.capability.escape_debug(), &request.job);
+                let name = request.capability.escape_debug();
+                let job = &request.job;
                 tracing::info!("job {job} of {name}: {} {}", result.outcome, result.error_code);
                 let _ = file.write_all(&serde_json::to_vec(&result).unwrap_or_default());
             }
@@ -171,7 +174,7 @@ fn reply(value: &impl serde::Serialize) -> Outcome {
 fn claim(path: &Path) -> io::Result<File> {
     for entry in fs::read_dir(JOBS)?.flatten() {
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
-        if age() > Some(KEPT) && File::open(entry.path()).is_ok_and(|it| it.try_lock().is_ok()) {
+        if age() > Some(KEPT) && File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok()) {
             let _ = fs::remove_file(entry.path());
         }
     }
@@ -191,12 +194,19 @@ struct Definition {
 }
 
 fn find(settings: &Settings, request: &Run) -> std::result::Result<Definition, String> {
-    let (mut files, mut pin, mut ignored) = (settings.files(), Vec::new(), String::new());
+    let mut files = settings.files();
+    let mut pin = Vec::new();
+    let mut ignored = String::new();
     let mut source = None;
     if let Some(bundle) = &request.bundle {
         let copy = copy_of(bundle)?;
         let opened = [File::open(&copy.dir), File::open(copy.settings_file())];
-        pin.extend(opened.into_iter().flatten().filter(|it| it.lock_shared().is_ok()));
+        pin.extend(
+            opened
+                .into_iter()
+                .flatten()
+                .filter(|file| file.lock_shared().is_ok()),
+        );
         files = vec![copy.dir.join(CAPABILITIES_FILE)];
         source = Some((import::verify(settings, copy.head())?, copy));
     }
@@ -216,8 +226,8 @@ fn find(settings: &Settings, request: &Run) -> std::result::Result<Definition, S
         standard::open_logs(&mut all, &units_with_shared_logs());
     }
     match (
-        all.into_iter().find(|it| it.name == *name),
-        faults.into_iter().find(|it| it.name == *name),
+        all.into_iter().find(|capability| capability.name == *name),
+        faults.into_iter().find(|fault| fault.name == *name),
     ) {
         (Some(mut found), _) => {
             source.inspect(|(manifest, copy)| give_settings(&mut found, manifest, copy));
@@ -355,7 +365,7 @@ async fn run_with_live_log(
 /// Stops the job when it is cancelled, or when systemd stops its unit.
 async fn watch_for_stop(job: String, mut signals: Signals, stop: watch::Sender<Option<Stop>>) {
     let cancelled = async {
-        while !job_file(&job).is_some_and(|it| it.with_extension("cancel").exists()) {
+        while !job_file(&job).is_some_and(|path| path.with_extension("cancel").exists()) {
             sleep(POLL).await;
         }
     };

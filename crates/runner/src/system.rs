@@ -114,7 +114,8 @@ pub(super) fn label_for_selinux(copy: &Installed, service: &Service) -> Result<(
 
 /// The directories and files of a copy that a service's user cannot use, each with the mode that it should have.
 pub(super) fn wrong_modes(copy: &Installed, manifest: &Manifest) -> Vec<(PathBuf, u32)> {
-    let (directory, plain) = (0o755, Mode::Plain.bits());
+    let directory = 0o755;
+    let plain = Mode::Plain.bits();
     let mut expected = vec![
         (PathBuf::from(STORE), directory),
         (files::folder_of(&copy.dir).to_owned(), directory),

@@ -44,7 +44,7 @@ pub(crate) async fn run(global: &Global, options: Manage) -> Result {
             .flat_map(|list| list.split(','))
             .flat_map(str::split_whitespace);
         Vec::from_iter(
-            all.filter(|it| !it.eq_ignore_ascii_case("none"))
+            all.filter(|unit| !unit.eq_ignore_ascii_case("none"))
                 .map(str::to_owned),
         )
     });
@@ -78,7 +78,8 @@ pub(crate) async fn run(global: &Global, options: Manage) -> Result {
         ));
     }
     if !done.demoted.is_empty() {
-        let (names, user) = (done.demoted.join(", "), &done.user);
+        let names = done.demoted.join(", ");
+        let user = &done.user;
         note(&format!(
             "warning: these now run as {user}: {names}. Add user = \"root\" to a program that needs root, \
              and move its entry to {DEFINITIONS}"

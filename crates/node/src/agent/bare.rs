@@ -34,9 +34,19 @@ impl Agent {
         let ledger = Arc::new(Mutex::new(Ledger::open(&data.ledger_dir())?.0));
         let (status, watched) = watch::channel(AgentStatus::default());
         let (sender, events) = mpsc::unbounded_channel();
-        let (kept, dir) = (Arc::clone(&ledger), data.dir().to_path_buf());
-        let (servers, prompts) = (Arc::default(), Arc::default());
-        let executor = Executor::new(capabilities, servers, kept, prompts, dir, watched, sender);
+        let executor_ledger = Arc::clone(&ledger);
+        let dir = data.dir().to_path_buf();
+        let servers = Arc::default();
+        let prompts = Arc::default();
+        let executor = Executor::new(
+            capabilities,
+            servers,
+            executor_ledger,
+            prompts,
+            dir,
+            watched,
+            sender,
+        );
         let (stop, stopped) = watch::channel(false);
         let agent = Agent {
             registration: RegisterRequest {

@@ -103,10 +103,12 @@ impl Agent {
         self.ways.set_last(&self.data, taken.as_ref());
         self.status.send_modify(|status| {
             status.way = if over_quic { "quic" } else { "tcp" }.to_owned();
-            (status.endpoint, status.proxy) = (address_of(replica, over_quic), String::new());
+            status.endpoint = address_of(replica, over_quic);
+            status.proxy = String::new();
             if let Some(taken) = &taken {
                 status.way = taken.way.to_string();
-                (status.endpoint, status.proxy) = (taken.address.clone(), taken.proxy.clone());
+                status.endpoint = taken.address.clone();
+                status.proxy = taken.proxy.clone();
             }
         });
         self.fallback = match &taken {

@@ -68,8 +68,8 @@ impl Setup {
             let invalid = |why| Error::new(Kind::Usage, "N0302", why, "correct the option --ssh");
             let port = capability::port::listed(SSH_PORT, address).map_err(invalid)?;
             // An entry in a file takes precedence, even a faulty one, because it may limit the duration.
-            let is_same = |it: &Fault| [SSH_PORT, &port.name].contains(&&*it.name.to_lowercase());
-            if entries.iter().all(|it| it.name != port.name) && !faults.iter().any(is_same) {
+            let is_same = |fault: &Fault| [SSH_PORT, &port.name].contains(&&*fault.name.to_lowercase());
+            if entries.iter().all(|entry| entry.name != port.name) && !faults.iter().any(is_same) {
                 entries.push(port);
             }
         }
@@ -143,7 +143,7 @@ impl Setup {
 
     /// Whether this configuration has left out the same part, so that reading the files again loses nothing.
     pub(crate) fn has_fault(&self, fault: &Fault) -> bool {
-        self.faults.iter().any(|it| it.name == fault.name)
+        self.faults.iter().any(|known| known.name == fault.name)
     }
 }
 
@@ -181,7 +181,7 @@ fn drop_unsafe_copies(
 ) {
     let unread = faults
         .iter()
-        .find(|it| ![FILE_GET, FILE_PUT].contains(&it.name.as_str()))
+        .find(|fault| ![FILE_GET, FILE_PUT].contains(&fault.name.as_str()))
         .cloned();
     let machine = crate::jobs::files::Machine {
         data,
@@ -191,14 +191,15 @@ fn drop_unsafe_copies(
     };
     let exposed = entries.iter().filter_map(|entry| {
         // The programs of an entry that was left out are unknown, so they cannot be protected.
-        let blind = unread
+        let unprotected = unread
             .as_ref()
             .filter(|_| matches!(entry.action, Action::Copy { writes: true, .. }))
-            .map(|it| Error {
-                message: format!("it is off until {} is corrected", it.name),
-                ..it.error.clone()
+            .map(|fault| Error {
+                message: format!("it is off until {} is corrected", fault.name),
+                ..fault.error.clone()
             });
-        let (name, error) = (entry.name.clone(), machine.check(entry).err().or(blind)?);
+        let name = entry.name.clone();
+        let error = machine.check(entry).err().or(unprotected)?;
         Some(Fault {
             name,
             error,
@@ -206,7 +207,7 @@ fn drop_unsafe_copies(
         })
     });
     let exposed = Vec::from_iter(exposed);
-    entries.retain(|entry| exposed.iter().all(|it| it.name != entry.name));
+    entries.retain(|entry| exposed.iter().all(|fault| fault.name != entry.name));
     faults.extend(exposed);
 }
 

@@ -92,23 +92,21 @@ fn find(agent: &Agent, dial: &Dial) -> Result<Target> {
 /// Moves the ports among `entries` to the executor's list, and returns the fact that names them.
 pub(crate) fn list_ports(executor: &Executor, entries: &mut Vec<Capability>) -> Option<(String, String)> {
     let ports = Vec::from_iter(entries.iter().filter_map(Capability::port).cloned());
-    entries.retain(|it| it.port().is_none());
+    entries.retain(|entry| entry.port().is_none());
     let fact = names(&ports).map(|names| (palyra_types::facts::PORTS.to_owned(), names));
     executor.ports.send_replace(ports);
     fact
 }
 
 fn names(ports: &[capability::Port]) -> Option<String> {
-    (!ports.is_empty()).then(|| Vec::from_iter(ports.iter().map(|it| it.name.as_str())).join(" "))
+    (!ports.is_empty()).then(|| Vec::from_iter(ports.iter().map(|port| port.name.as_str())).join(" "))
 }
 
 fn find_listed(executor: &Executor, name: &str) -> Result<Target> {
-    let (is_full, listed) = (
-        executor.ports.receiver_count() >= STREAMS_MAX,
-        executor.ports.subscribe(),
-    );
+    let is_full = executor.ports.receiver_count() >= STREAMS_MAX;
+    let listed = executor.ports.subscribe();
     let ports = listed.borrow().clone();
-    let (code, message) = match ports.iter().find(|it| it.name == name) {
+    let (code, message) = match ports.iter().find(|port| port.name == name) {
         Some(_) if is_full => (
             "N1332",
             format!("the machine has {STREAMS_MAX} open connections, which is the limit"),
@@ -126,7 +124,8 @@ fn find_listed(executor: &Executor, name: &str) -> Result<Target> {
 }
 
 async fn to_listed(port: &capability::Port, mut listed: Listed, waiting: &Waiting) -> Result<()> {
-    let (name, address) = (&port.name, &port.address);
+    let name = &port.name;
+    let address = &port.address;
     let connected = timeout(
         CONNECT_TIMEOUT,
         TcpStream::connect((address.plain_host(), address.port())),
@@ -145,7 +144,7 @@ async fn to_listed(port: &capability::Port, mut listed: Listed, waiting: &Waitin
     let mut operator = waiting.accept().await?;
     let stream = operator.id().to_owned();
     tracing::info!(stream, "opened a connection to the port {name}");
-    // Until the copy is complete, closing the socket resets it, so that the service does not take a cut for the end.
+    // Until the copy is complete, closing the socket resets it, so that the service does not take an abort for the end.
     let _ = socket2::SockRef::from(&local).set_linger(Some(Duration::ZERO));
     let cut = tokio::select! {
         biased;

@@ -49,9 +49,9 @@ pub(crate) fn max_postpone(owners: &NodeConfig) -> Result<Duration> {
         .max_postpone
         .as_deref()
         .map_or(Ok(POSTPONE), parse_duration);
-    let time = time.and_then(|it| {
-        (it <= MAX_TIMEOUT)
-            .then_some(it)
+    let time = time.and_then(|limit| {
+        (limit <= MAX_TIMEOUT)
+            .then_some(limit)
             .ok_or("it is above 24h".to_owned())
     });
     time.map_err(|why| {

@@ -74,10 +74,11 @@ impl Damper {
         is_asked: bool,
         now: Instant,
     ) -> bool {
-        let (before, improved) = (self.recent, std::mem::take(&mut self.improved) + 1);
+        let before = self.recent;
+        let improved = std::mem::take(&mut self.improved) + 1;
         self.recent = [Some(new.state()), before[0]];
         let Some(old) = reported else { return true };
-        let words = |it: &Reading| it.cause.replace(char::is_numeric, "");
+        let words = |reading: &Reading| reading.cause.replace(char::is_numeric, "");
         self.is_doubtful = !self.is_shipped && before[0].is_none() && new.state() > old.state();
         if new.state() == old.state() && (!self.is_shipped || words(new) == words(old)) {
             return false;
@@ -85,7 +86,7 @@ impl Damper {
             self.recent[1] = None;
             return true;
         } else if new.state() > old.state() {
-            return before.iter().any(|it| *it > Some(old.state()));
+            return before.iter().any(|state| *state > Some(old.state()));
         }
         let refill = REFILL[usize::from(palyra_client::link::is_metered())];
         let burst = if improved >= LASTING { 2 * BURST } else { BURST };
@@ -104,7 +105,9 @@ mod tests {
 
     /// The reported exit code after each of these, which are five seconds apart and have changing numbers.
     fn reported(codes: &str) -> String {
-        let (mut damper, mut now, mut last) = (Damper::new(true), Instant::now(), None);
+        let mut damper = Damper::new(true);
+        let mut now = Instant::now();
+        let mut last = None;
         let step = |(at, digit): (usize, u8)| {
             let new = Reading {
                 code: i32::from(digit - b'0'),

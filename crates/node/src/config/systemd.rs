@@ -36,25 +36,30 @@ impl Unit {
             .into_iter()
             .map(Unit::system)
             .filter(|_| palyra_runner::has_systemd());
-        all.filter(|unit| unit.command_line().iter().any(|it| Path::new(it) == dir))
+        all.filter(|unit| unit.command_line().iter().any(|word| Path::new(word) == dir))
             .collect()
     }
 
     /// The unit that the agent's root runner names.
     pub(crate) fn managed(data: &DataDir) -> Option<Unit> {
-        palyra_runner::Settings::of(data.dir()).map(|it| Unit::system(&it.unit))
+        palyra_runner::Settings::of(data.dir()).map(|settings| Unit::system(&settings.unit))
     }
 
     /// The agent's unit, if this process is root's and that unit has another user. Root must then take neither options
     /// nor programs from the data directory, which the agent's user can change.
     pub(crate) fn unprivileged(data: &DataDir) -> Option<Unit> {
-        let has_user = |it: &Unit| !["", "0", "root"].contains(&it.show("User").as_str());
+        let has_user = |unit: &Unit| !["", "0", "root"].contains(&unit.show("User").as_str());
         let packaged = || {
-            std::fs::metadata(data.dir()).ok().filter(|it| it.uid() != 0)?;
+            std::fs::metadata(data.dir())
+                .ok()
+                .filter(|metadata| metadata.uid() != 0)?;
             Unit::all_for(data.dir()).into_iter().find(has_user)
         };
         let is_root = nix::unistd::geteuid().is_root();
-        is_root.then(|| Unit::managed(data).or_else(packaged))?
+        if !is_root {
+            return None;
+        }
+        Unit::managed(data).or_else(packaged)
     }
 
     /// The unit in which the agent runs. A managed or unprivileged agent belongs to its unit even while it is stopped.
@@ -65,14 +70,14 @@ impl Unit {
         let Some(pid) = owner(data)? else { return Ok(None) };
         let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         // A second agent that a job has started is in the same cgroup.
-        Ok(Unit::in_cgroup(&groups).filter(|it| it.show("MainPID") == pid.to_string()))
+        Ok(Unit::in_cgroup(&groups).filter(|unit| unit.show("MainPID") == pid.to_string()))
     }
 
     fn in_cgroup(groups: &str) -> Option<Unit> {
         let mut services = groups
             .split(['/', '\n'])
             .filter_map(|part| part.strip_suffix(".service"));
-        let name = services.find(|it| Unit::NAMES.contains(it))?.to_owned();
+        let name = services.find(|service| Unit::NAMES.contains(service))?.to_owned();
         Some(Unit {
             name,
             scope: if groups.contains("/user@") {
@@ -132,7 +137,7 @@ impl Unit {
         };
         let mut parts = line.trim_start_matches(program).split(" --");
         let verbs = parts.next().unwrap_or_default().split_whitespace();
-        let options = parts.map(|it| it.split_once([' ', '=']).unwrap_or((it, "true")));
+        let options = parts.map(|option| option.split_once([' ', '=']).unwrap_or((option, "true")));
         let options = options.flat_map(|(name, value)| [format!("--{name}"), value.to_owned()]);
         std::iter::once(program)
             .chain(verbs)
@@ -155,7 +160,7 @@ impl Unit {
         Options::parse(&Vec::from_iter(
             self.command_line()
                 .into_iter()
-                .skip_while(|it| !it.starts_with("--")),
+                .skip_while(|word| !word.starts_with("--")),
         ))
     }
 }

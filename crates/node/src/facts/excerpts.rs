@@ -86,25 +86,27 @@ impl Excerpts {
 }
 
 fn failing(facts: &Facts, before: &Failing) -> Failing {
-    let failure_of = |fact: &String, value: &String| {
-        if let Some(check) = fact.strip_prefix(CHECK) {
-            let cause = facts.get(&format!("{CAUSE}{check}")).map_or("", String::as_str);
-            return (value != Health::Ok.as_str()).then(|| format!("{value} {cause}"));
-        }
-        match Report::parse(value)
-            .condition
-            .filter(|_| fact.starts_with(STATE))?
-        {
-            Condition::Working => None,
-            // A bundle is unknown during each restart, which neither begins nor ends a failure.
-            Condition::Unknown => before.get(fact).cloned(),
-            condition => Some(condition.as_str().to_owned()),
-        }
-    };
     facts
         .iter()
-        .filter_map(|(fact, value)| Some((fact.clone(), failure_of(fact, value)?)))
+        .filter_map(|(fact, value)| Some((fact.clone(), failure_of(fact, value, facts, before)?)))
         .collect()
+}
+
+/// Describes the failure that a fact reports. Returns `None` unless the fact is about a failing check or bundle.
+fn failure_of(fact: &str, value: &str, facts: &Facts, before: &Failing) -> Option<String> {
+    if let Some(check) = fact.strip_prefix(CHECK) {
+        let cause = facts.get(&format!("{CAUSE}{check}")).map_or("", String::as_str);
+        return (value != Health::Ok.as_str()).then(|| format!("{value} {cause}"));
+    }
+    match Report::parse(value)
+        .condition
+        .filter(|_| fact.starts_with(STATE))?
+    {
+        Condition::Working => None,
+        // A bundle is unknown during each restart, which neither begins nor ends a failure.
+        Condition::Unknown => before.get(fact).cloned(),
+        condition => Some(condition.as_str().to_owned()),
+    }
 }
 
 async fn read(fact: &str) -> Option<String> {

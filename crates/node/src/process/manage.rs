@@ -101,7 +101,7 @@ pub fn has_unit(name: &str) -> bool {
 
 /// Removes the runner of the agent in `data`, if it has one. Its definitions and bundles stay.
 pub(crate) fn remove(data: &DataDir, unit: &Unit) -> Result<()> {
-    if Settings::of(data.dir()).is_none_or(|it| it.unit != unit.name) {
+    if Settings::of(data.dir()).is_none_or(|settings| settings.unit != unit.name) {
         return Ok(());
     }
     drop(call("systemctl", &["stop", SOCKET_UNIT]));
@@ -137,7 +137,7 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     let before = Vec::from_iter(after.iter().map(|(path, _)| (path.clone(), old(path))));
     prepare_user(user, &config, &settings, offered.files.as_deref())?;
     let owner = fs::metadata(data.dir()).map_err(|error| Error::io("read", data.dir(), &error))?;
-    let is_converted = account(user).is_ok_and(|it| it.uid.as_raw() != owner.uid());
+    let is_converted = account(user).is_ok_and(|agent| agent.uid.as_raw() != owner.uid());
     if is_converted {
         check_no_os_trial(user, owner.uid())?;
     }
@@ -181,10 +181,12 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     unit.systemctl("enable")?;
     // A socket whose file has changed does not listen until it is restarted. Running jobs are not affected.
     call("systemctl", &["restart", SOCKET_UNIT])?;
-    let demoted = present.into_iter().filter(|it| is_converted && runs_as_agent(it));
+    let demoted = present
+        .into_iter()
+        .filter(|entry| is_converted && runs_as_agent(entry));
     Ok(Managed {
         user: user.clone(),
-        demoted: demoted.map(|it| it.name).collect(),
+        demoted: demoted.map(|entry| entry.name).collect(),
         kept_choices,
         agent,
     })
@@ -222,7 +224,7 @@ fn settings_for(data: &DataDir, unit: &Unit) -> Result<Settings> {
     let mut owners = config_for_root(data, data.config()?);
     owners
         .capabilities
-        .retain(|it| it.exists() && !options.capabilities.contains(it));
+        .retain(|file| file.exists() && !options.capabilities.contains(file));
     Ok(Settings {
         data_dir: data.dir().to_owned(),
         unit: unit.name.clone(),
@@ -241,7 +243,7 @@ fn find_unit(data: &DataDir, config: &StartConfig) -> Result<Unit> {
         ));
     } else if let Some(other) = Settings::read()
         .ok()
-        .filter(|it| it.data_dir != data.dir() && it.data_dir.exists())
+        .filter(|settings| settings.data_dir != data.dir() && settings.data_dir.exists())
     {
         let why = format!("the root runner serves the agent in {}", other.data_dir.display());
         return Err(refusal(why, "run one agent on a machine"));
@@ -274,12 +276,12 @@ fn find_unit(data: &DataDir, config: &StartConfig) -> Result<Unit> {
 /// The entries of the owner and of the installed bundles, without the standard capabilities.
 fn present_entries(data: &DataDir, settings: &Settings) -> Result<Vec<Capability>> {
     let mut files = with_definitions(settings.capabilities.clone());
-    files.retain(|it| *it != Path::new(DEFINITIONS).join("standard.toml"));
+    files.retain(|file| *file != Path::new(DEFINITIONS).join("standard.toml"));
     let mut all = capability::load(&files)?;
     let bundles = crate::bundles::list(data.dir())?
         .into_iter()
-        .filter(|it| !it.version.is_empty());
-    let files = Vec::from_iter(bundles.map(|it| it.dir.join(palyra_bundle::CAPABILITIES_FILE)));
+        .filter(|bundle| !bundle.version.is_empty());
+    let files = Vec::from_iter(bundles.map(|bundle| bundle.dir.join(palyra_bundle::CAPABILITIES_FILE)));
     all.extend(capability::load_usable(&files).0);
     Ok(all)
 }
@@ -291,7 +293,7 @@ fn prepare_user(user: &str, config: &StartConfig, settings: &Settings, shared: O
         add_user(user, data)?;
     }
     let agent = account(user).map_err(|why| refusal(why, "create the user with useradd"))?;
-    if let Some(dir) = shared.filter(|it| !it.exists()) {
+    if let Some(dir) = shared.filter(|dir| !dir.exists()) {
         files::make_dir(dir, 0o755, Folder::Any)
             .and_then(|()| lchown(dir, Some(agent.uid.as_raw()), Some(agent.gid.as_raw())))
             .map_err(|error| Error::io("create", dir, &error))?;
@@ -299,9 +301,9 @@ fn prepare_user(user: &str, config: &StartConfig, settings: &Settings, shared: O
     let files = [settings.files(), vec![settings.trusted_keys.clone()]].concat();
     let read = files
         .iter()
-        .filter(|it| it.exists() && !it.starts_with(data))
-        .map(|it| ("-r", it.as_path()))
-        .chain(shared.map(|it| ("-w", it)));
+        .filter(|file| file.exists() && !file.starts_with(data))
+        .map(|file| ("-r", file.as_path()))
+        .chain(shared.map(|dir| ("-w", dir)));
     for (test, path) in read.chain([("-x", config.program.as_path()), ("-x", files::folder_of(data))]) {
         if !can_access(&agent, test, path)? {
             return Err(refusal(
@@ -370,9 +372,9 @@ fn choice_files(
     present: &[Capability],
 ) -> Result<Vec<Change>> {
     if let Some(choices) = settings.choices() {
-        return owner::keep(settings, &choices, offered);
+        return owner::keep_choices(settings, &choices, offered);
     }
-    let taken = Vec::from_iter(present.iter().map(|it| it.name.clone()));
+    let taken = Vec::from_iter(present.iter().map(|entry| entry.name.clone()));
     let dir = Path::new(DEFINITIONS);
     let mut changes = Vec::new();
     // The thresholds are the owner's, so that file is written once.
@@ -427,7 +429,7 @@ fn offered_files(offered: &Offered, present: &[Capability]) -> Result<Vec<Change
         let path = Path::new(DEFINITIONS).join(format!("managed-{file}.toml"));
         match present
             .iter()
-            .find(|it| names.contains(&it.name) && !path.exists())
+            .find(|entry| names.contains(&entry.name) && !path.exists())
         {
             Some(own) => Err(refusal(
                 format!("the machine defines {} already", own.name),
@@ -440,7 +442,8 @@ fn offered_files(offered: &Offered, present: &[Capability]) -> Result<Vec<Change
 }
 
 fn unit_files(program: &Path, unit: &Unit) -> Vec<(PathBuf, String)> {
-    let (user, program) = (&unit.name, systemd_quote(program.as_os_str()));
+    let user = &unit.name;
+    let program = systemd_quote(program.as_os_str());
     // The agent's unit starts the socket only through the link of `[Install]`, so `systemctl disable` lasts.
     let socket = format!(
         "[Unit]\nDescription=Palyra root runner\n\n[Socket]\nListenStream={SOCKET}\nSocketMode=0660\n\
@@ -471,25 +474,24 @@ fn unit_files(program: &Path, unit: &Unit) -> Vec<(PathBuf, String)> {
 
 /// Writes a file that everyone may read, or removes it.
 fn put(path: &Path, text: Option<&str>) -> Result<()> {
-    let write = |text: &str| {
-        for dir in [
-            Path::new("/etc/palyra"),
-            Path::new(DEFINITIONS),
-            files::folder_of(path),
-        ] {
-            files::make_dir(dir, 0o755, Folder::Any)?;
-        }
-        files::replace(path, text.as_bytes(), Mode::Initial(0o644), Folder::Any)
+    let result = match text {
+        Some(text) => write_public(path, text),
+        None if path.exists() => fs::remove_file(path),
+        None => Ok(()),
     };
-    let remove = || {
-        if path.exists() {
-            fs::remove_file(path)
-        } else {
-            Ok(())
-        }
-    };
-    text.map_or_else(remove, write)
-        .map_err(|error| Error::io("write", path, &error))
+    result.map_err(|error| Error::io("write", path, &error))
+}
+
+/// Creates the directories of the configuration, and writes a file that everyone may read.
+fn write_public(path: &Path, text: &str) -> std::io::Result<()> {
+    for dir in [
+        Path::new("/etc/palyra"),
+        Path::new(DEFINITIONS),
+        files::folder_of(path),
+    ] {
+        files::make_dir(dir, 0o755, Folder::Any)?;
+    }
+    files::replace(path, text.as_bytes(), Mode::Initial(0o644), Folder::Any)
 }
 
 /// Replaces the paths that root must not take from `node.toml`. Once there is a runner, that file belongs to the
@@ -499,7 +501,8 @@ pub(crate) fn config_for_root(
     mut config: crate::data_dir::NodeConfig,
 ) -> crate::data_dir::NodeConfig {
     if let Some(own) = Settings::of(data.dir()) {
-        (config.capabilities, config.trusted_keys) = (own.capabilities, Some(own.trusted_keys));
+        config.capabilities = own.capabilities;
+        config.trusted_keys = Some(own.trusted_keys);
     }
     config
 }

@@ -13,14 +13,14 @@ use super::launcher;
 use crate::config::options::Options;
 use crate::data_dir::{DataDir, installed};
 
-/// The directory, in the data directory, that stands in for it.
+/// The subdirectory of the data directory that the older program is given as its data directory.
 const SCRATCH: &str = "run/older";
 /// The exit code of a program that has found an invalid file or option.
 const INVALID: i32 = 2;
 /// An older agent would trust no key, so that nobody could upgrade it again.
 const FIRST_WITH_CHOICES: &str = "0.5.0";
-/// How long the older program may take. A slower one gets its trial, which goes back if it cannot start.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long the older program may take. A slower program is accepted; its trial rolls back if it cannot start.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the cause if `program`, which has this version, would refuse the configuration or an installed bundle.
 pub(super) async fn check(
@@ -29,7 +29,8 @@ pub(super) async fn check(
     data: &DataDir,
     options: &Options,
 ) -> Result<(), String> {
-    let has_choices = palyra_runner::Settings::of(data.dir()).is_some_and(|it| it.choices().is_some());
+    let has_choices =
+        palyra_runner::Settings::of(data.dir()).is_some_and(|settings| settings.choices().is_some());
     if has_choices
         && FIRST_WITH_CHOICES
             .parse::<Version>()
@@ -46,7 +47,8 @@ pub(super) async fn check(
         .filter_map(|name| store.current(name).ok()??.head().ok())
     {
         let oldest = head.manifest().oldest_agent();
-        if let Some(oldest) = oldest.filter(|it| it.parse::<Version>().is_ok_and(|oldest| oldest > *version))
+        if let Some(oldest) =
+            oldest.filter(|text| text.parse::<Version>().is_ok_and(|oldest| oldest > *version))
         {
             return Err(format!(
                 "the bundle {} needs version {oldest}",
@@ -86,7 +88,7 @@ async fn check_files(program: &Path, data: &DataDir, options: &Options) -> Resul
         .env_remove(launcher::VARIABLE)
         .stdin(Stdio::null())
         .kill_on_drop(true);
-    let output = tokio::time::timeout(PATIENCE, command.output()).await;
+    let output = tokio::time::timeout(CHECK_TIMEOUT, command.output()).await;
     let _ = std::fs::remove_dir_all(&scratch);
     match output {
         Ok(Ok(output)) if output.status.code() == Some(INVALID) => {

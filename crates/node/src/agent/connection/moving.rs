@@ -38,7 +38,7 @@ pub(crate) enum Move {
 impl Move {
     /// Starts to connect to replica `to`, unless this node cannot choose its replica.
     pub(crate) fn offered(&mut self, agent: &mut Agent, own: &KnownReplica, to: u64) {
-        let is_other = |it: &&KnownReplica| it.replica_id == to && it.node_addr != own.node_addr;
+        let is_other = |known: &&KnownReplica| known.replica_id == to && known.node_addr != own.node_addr;
         let replica = agent.route.replicas().iter().find(is_other).cloned();
         let Some(replica) = replica.filter(|_| agent.may_move() && matches!(self, Move::None)) else {
             return;

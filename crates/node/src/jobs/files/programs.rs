@@ -57,7 +57,7 @@ fn towards(path: &Path, listed: &Path) -> PathBuf {
         let next = listed
             .strip_prefix(resolve(&done))
             .ok()
-            .and_then(|it| it.iter().next());
+            .and_then(|rest| rest.iter().next());
         match next.filter(|name| name.to_string_lossy().starts_with(prefix)) {
             Some(name) => done.push(name),
             None => return done.join(part),
@@ -88,7 +88,7 @@ impl Programs {
                         entry
                             .params
                             .iter()
-                            .flat_map(|it| it.possible_arguments(&program.args))
+                            .flat_map(|params| params.possible_arguments(&program.args))
                             .collect::<Vec<_>>(),
                     );
                     program.working_dir = program.working_dir.or(entry.user.as_ref().map(|_| "/".into()));
@@ -96,7 +96,11 @@ impl Programs {
                 }
                 Action::McpServer(server) => server.program().unwrap_or_else(|_| Program {
                     path: server.directory.join(&server.command.path),
-                    working_dir: (server.command.working_dir.as_ref()).map(|it| server.directory.join(it)),
+                    working_dir: server
+                        .command
+                        .working_dir
+                        .as_ref()
+                        .map(|dir| server.directory.join(dir)),
                     ..server.command.clone()
                 }),
                 Action::OpenUrl => helper(Vec::new(), inherited.clone()),
@@ -138,20 +142,22 @@ impl Programs {
             let data: Vec<_> = program
                 .data_paths
                 .iter()
-                .map(|it| resolve(&dir.join(it)))
+                .map(|path| resolve(&dir.join(path)))
                 .collect();
-            let is_code = |path: &PathBuf| !data.iter().any(|it| resolve(path).starts_with(it));
-            let mentioned = mentions(program, &dir).into_iter().map(|it| towards(&it, listed));
+            let is_code = |path: &PathBuf| !data.iter().any(|data_path| resolve(path).starts_with(data_path));
+            let mentioned = mentions(program, &dir)
+                .into_iter()
+                .map(|path| towards(&path, listed));
             let chains = mentioned.filter(is_code).flat_map(links);
             // A script imports its neighbours, so a file stands for its directory.
-            let dirs = chains.map(|it| resolve(if it.is_dir() { &it } else { folder_of(&it) }));
+            let dirs = chains.map(|path| resolve(if path.is_dir() { &path } else { folder_of(&path) }));
             // Any stray word with a slash would name the root.
-            let dirs: BTreeSet<_> = dirs.filter(|it| it.parent().is_some()).collect();
+            let dirs: BTreeSet<_> = dirs.filter(|path| path.parent().is_some()).collect();
             let links = dirs.iter().flat_map(fs::read_dir).flatten().flatten();
-            let links = links.filter(|it| it.file_type().is_ok_and(|kind| kind.is_symlink()));
-            let links = links.map(|it| resolve(&it.path())).filter(is_code);
-            let links: Vec<_> = links.map(|it| (!it.is_dir(), it)).collect();
-            for (is_whole, path) in dirs.into_iter().map(|it| (true, it)).chain(links) {
+            let links = links.filter(|link| link.file_type().is_ok_and(|kind| kind.is_symlink()));
+            let links = links.map(|link| resolve(&link.path())).filter(is_code);
+            let links: Vec<_> = links.map(|target| (!target.is_dir(), target)).collect();
+            for (is_whole, path) in dirs.into_iter().map(|path| (true, path)).chain(links) {
                 let is_inside = path.starts_with(listed);
                 if is_inside || listed.starts_with(&path) && path.parent().is_some() {
                     found.push(Conflict {
@@ -176,10 +182,10 @@ impl Programs {
             _ => &[],
         });
         let blocked = listed.filter_map(|dir| {
-            let has_data = |it: &Conflict| it.data.iter().any(|data| data.starts_with(&dir.real));
+            let has_data = |conflict: &Conflict| conflict.data.iter().any(|data| data.starts_with(&dir.real));
             self.conflicts(&dir.real)
                 .into_iter()
-                .find(|it| it.is_whole && it.path == dir.real && !has_data(it))
+                .find(|conflict| conflict.is_whole && conflict.path == dir.real && !has_data(conflict))
         });
         blocked.map(|conflict| format!("file.put: {conflict}")).collect()
     }
@@ -188,10 +194,12 @@ impl Programs {
     pub(super) fn forbid(&self, listed: &Path, file: &Path) -> Option<Conflict> {
         let file = resolve(file);
         let extension = file.extension().unwrap_or_default();
-        let is_module = MODULES.split(' ').any(|it| extension.eq_ignore_ascii_case(it));
-        self.conflicts(listed).into_iter().find(|it| {
-            let is_data = it.data.iter().any(|data| file.starts_with(data));
-            file.starts_with(&it.path) && (it.is_whole || is_module) && !is_data
+        let is_module = MODULES
+            .split(' ')
+            .any(|known| extension.eq_ignore_ascii_case(known));
+        self.conflicts(listed).into_iter().find(|conflict| {
+            let is_data = conflict.data.iter().any(|data| file.starts_with(data));
+            file.starts_with(&conflict.path) && (conflict.is_whole || is_module) && !is_data
         })
     }
 }

@@ -76,7 +76,7 @@ fn is_generated(path: &Path) -> bool {
 }
 
 /// The changes for a machine whose list has choices already. Only files that a crash has left behind are deleted.
-pub(super) fn keep(settings: &Settings, present: &Choices, offered: &Offered) -> Result<Vec<Change>> {
+pub(super) fn keep_choices(settings: &Settings, present: &Choices, offered: &Offered) -> Result<Vec<Change>> {
     let list = settings.trusted_keys.display();
     let next = format!("sign a new version of that file, or edit {list} and run: palyra node reload");
     let Some(owner) = &offered.owner else {

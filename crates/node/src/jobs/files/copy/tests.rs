@@ -68,9 +68,9 @@ impl Bench {
     }
 
     fn refuses(&self, path: &str) -> bool {
-        let refusal = self.put(path, "").err().map(|it| it.to_string());
+        let refusal = self.put(path, "").err().map(|error| error.to_string());
         refusal
-            .inspect(|it| assert!(it.contains("a may load"), "{it}"))
+            .inspect(|message| assert!(message.contains("a may load"), "{message}"))
             .is_some()
     }
 
@@ -98,8 +98,11 @@ fn copy_cannot_write_what_an_entry_mentions() {
         "sh ROOT/$1/bin/r.sh",
         "sh ROOT/app/link",
     ];
-    let benches = scripts.map(|it| (it, Bench::running(it, "")));
-    for (case, bench) in benches.into_iter().chain(others.map(|it| ("working_dir", it))) {
+    let benches = scripts.map(|script| (script, Bench::running(script, "")));
+    for (case, bench) in benches
+        .into_iter()
+        .chain(others.map(|bench| ("working_dir", bench)))
+    {
         symlink("../exchange/bin/r.sh", bench.at("app/link")).unwrap();
         assert!(
             bench.refuses("bin/r.sh") && bench.refuses("bin/neighbour"),
@@ -176,7 +179,8 @@ fn replaced_file_keeps_its_owner_and_acl_or_stays() {
     // The kernel's form of `u::rw,u:35:rw,g::-,m::rw,o::-`.
     let acl = [2, 0x6_0001, !0, 0x6_0002, 35, 4, !0, 0x6_0010, !0, 0x20, !0].map(u32::to_le_bytes);
     let set = |path, name| setxattr(bench.at(path), name, acl.as_flattened(), XattrFlags::empty()).is_ok();
-    let (access, default) = ("system.posix_acl_access", "system.posix_acl_default");
+    let access = "system.posix_acl_access";
+    let default = "system.posix_acl_default";
     if !(bench.sh(prepare)
         && set("exchange/acl", access)
         && set("exchange/acl", "user.a")
@@ -188,7 +192,7 @@ fn replaced_file_keeps_its_owner_and_acl_or_stays() {
         let path = bench.at("exchange").join(name);
         let describe = || {
             let found = path.metadata().unwrap();
-            let attributes = [access, "user.a"].map(|it| getxattr(&path, it, &mut [0; 64][..]));
+            let attributes = [access, "user.a"].map(|attribute| getxattr(&path, attribute, &mut [0; 64][..]));
             (found.uid(), found.gid(), found.mode(), attributes)
         };
         let before = describe();
