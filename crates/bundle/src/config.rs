@@ -112,10 +112,9 @@ pub fn set_at(source: &str) -> Option<u64> {
 /// The name and the serial in a [`source`]. `None` if the text is not one, and so cannot name a file either.
 #[must_use]
 pub fn secret_of(source: &str) -> Option<(&str, u64)> {
-    let (name, (serial, version)) = source
-        .split_once('@')
-        .and_then(|it| Some((it.0, it.1.split_once('.')?)))?;
-    let is_plain = |it: u8| it.is_ascii_alphanumeric() || b"._-".contains(&it);
+    let (name, numbers) = source.split_once('@')?;
+    let (serial, version) = numbers.split_once('.')?;
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let is_valid = source.len() < 128 && name.bytes().all(is_plain) && version.parse::<u64>().is_ok();
     is_valid.then_some(name).zip(serial.parse().ok())
 }
@@ -132,7 +131,7 @@ impl Config {
     pub fn digest(&self) -> String {
         let bytes = serde_json::to_vec(self).ok().filter(|_| !self.is_empty());
         bytes
-            .map(|it| crate::digest(&it)[..20].to_owned())
+            .map(|bytes| crate::digest(&bytes)[..20].to_owned())
             .unwrap_or_default()
     }
 
@@ -158,7 +157,8 @@ impl Config {
 
     /// Checks the configuration, and returns the text of the settings file: every setting, in its type.
     pub(crate) fn render(&self, manifest: &Manifest) -> Result<String, String> {
-        let (rules, declared) = (&manifest.settings, manifest.credentials());
+        let rules = &manifest.settings;
+        let declared = manifest.credentials();
         let is_foreign =
             |(name, source): &(&String, &String)| !declared.contains(*name) || secret_of(source).is_none();
         if let Some((name, _)) = self.secrets.iter().find(is_foreign) {
@@ -169,7 +169,7 @@ impl Config {
         let defaults = rules
             .0
             .iter()
-            .filter_map(|(name, it)| Some((name, it.default.clone()?)));
+            .filter_map(|(name, rule)| Some((name, rule.default.clone()?)));
         let given = self
             .settings
             .iter()
@@ -193,8 +193,11 @@ impl Manifest {
 
     pub(crate) fn check_credentials(&self) -> Result<(), String> {
         let all = self.credentials();
-        (all.len() <= CREDENTIALS && all.iter().all(|it| is_word(it)))
-            .then_some(())
-            .ok_or_else(|| format!("a bundle can have {CREDENTIALS} `secrets`, with names of a-z 0-9 _ -"))
+        if all.len() <= CREDENTIALS && all.iter().all(|name| is_word(name)) {
+            return Ok(());
+        }
+        Err(format!(
+            "a bundle can have {CREDENTIALS} `secrets`, with names of a-z 0-9 _ -"
+        ))
     }
 }

@@ -22,42 +22,55 @@ pub(crate) fn directories(archive: &Archive) -> BTreeSet<&str> {
 
 /// Describes each link that does not lead to a file or directory of the archive, whose paths must be checked already.
 pub(crate) fn refused(archive: &Archive) -> Vec<String> {
-    let (directories, paths) = (directories(archive), archive.paths().collect::<BTreeSet<_>>());
-    let targets: BTreeMap<&str, &str> = archive.links.iter().map(|it| (&*it.path, &*it.target)).collect();
-    // Resolves a path as the kernel does: `..` after a link starts from the link's target.
-    let follow = |link: &str| {
-        let (mut at, mut chain) = (String::new(), 0);
-        let mut rest: Vec<&str> = link.rsplit('/').collect();
-        for _ in 0..STEPS_MAX {
-            let Some(part) = rest.pop() else { return Ok(()) };
-            match part {
-                _ if !directories.contains(&*at) => return Err("leads through a file"),
-                "" | "." => {}
-                ".." if at.is_empty() => return Err("leaves the bundle"),
-                ".." => at.truncate(at.rfind('/').unwrap_or(0)),
-                _ => {
-                    let next = format!("{at}{}{part}", if at.is_empty() { "" } else { "/" });
-                    match targets.get(&*next) {
-                        Some(target) if target.starts_with('/') => return Err("leads to an absolute path"),
-                        Some(target) if chain == CHAIN_MAX || !(1..=255).contains(&target.len()) => break,
-                        Some(target) => {
-                            chain += 1;
-                            rest.extend(target.rsplit('/'));
-                        }
-                        None if paths.contains(&*next) || directories.contains(&*next) => at = next,
-                        None => return Err("leads to nothing that the bundle contains"),
-                    }
-                }
-            }
-        }
-        Err("is a loop or too long")
-    };
+    let directories = directories(archive);
+    let paths = archive.paths().collect::<BTreeSet<_>>();
+    let targets: BTreeMap<&str, &str> = archive
+        .links
+        .iter()
+        .map(|link| (&*link.path, &*link.target))
+        .collect();
     let describe = |(path, target): (&&str, &&str)| {
         let why = match archive.platform.starts_with("windows") {
             true => "is for Windows, where a bundle cannot have links",
-            false => follow(path).err()?,
+            false => follow(path, &directories, &paths, &targets).err()?,
         };
         Some(format!("{path:?} -> {target:?} {why}"))
     };
     targets.iter().filter_map(describe).collect()
+}
+
+/// Resolves a link as the kernel does: `..` after a link starts from the link's target. `targets` has the target of
+/// each link. The error says why the link is refused.
+fn follow(
+    link: &str,
+    directories: &BTreeSet<&str>,
+    paths: &BTreeSet<&str>,
+    targets: &BTreeMap<&str, &str>,
+) -> Result<(), &'static str> {
+    let mut at = String::new();
+    let mut chain = 0;
+    let mut rest: Vec<&str> = link.rsplit('/').collect();
+    for _ in 0..STEPS_MAX {
+        let Some(part) = rest.pop() else { return Ok(()) };
+        match part {
+            _ if !directories.contains(&*at) => return Err("leads through a file"),
+            "" | "." => {}
+            ".." if at.is_empty() => return Err("leaves the bundle"),
+            ".." => at.truncate(at.rfind('/').unwrap_or(0)),
+            _ => {
+                let next = format!("{at}{}{part}", if at.is_empty() { "" } else { "/" });
+                match targets.get(&*next) {
+                    Some(target) if target.starts_with('/') => return Err("leads to an absolute path"),
+                    Some(target) if chain == CHAIN_MAX || !(1..=255).contains(&target.len()) => break,
+                    Some(target) => {
+                        chain += 1;
+                        rest.extend(target.rsplit('/'));
+                    }
+                    None if paths.contains(&*next) || directories.contains(&*next) => at = next,
+                    None => return Err("leads to nothing that the bundle contains"),
+                }
+            }
+        }
+    }
+    Err("is a loop or too long")
 }

@@ -10,7 +10,9 @@ const OVERLAP: usize = 64 << 10;
 /// Whether a file is source code or documentation. Libraries have complete keys there, as examples and for tests.
 pub(crate) fn is_source(name: &str) -> bool {
     let known = "py pyi js mjs cjs ts map rb pl pm php go rs java c h md rst html METADATA PKG-INFO";
-    known.split(' ').any(|it| name.rsplit('.').next() == Some(it))
+    known
+        .split(' ')
+        .any(|suffix| name.rsplit('.').next() == Some(suffix))
 }
 
 /// Whether a text file has a private key anywhere. Binary files are skipped, because TLS libraries embed test keys.
@@ -39,7 +41,7 @@ pub(crate) fn has_key(from: &mut dyn Read) -> io::Result<bool> {
 fn is_key(block: &str) -> bool {
     let block = block
         .split_once("-----END ")
-        .and_then(|it| it.0.split_once("-----"));
+        .and_then(|(before_end, _)| before_end.split_once("-----"));
     let Some((label, body)) = block.filter(|(label, _)| label.contains("PRIVATE KEY")) else {
         return false;
     };

@@ -51,10 +51,10 @@ fn anchored(pattern: &str) -> String {
 /// Whether this can be the name of a setting or a parameter.
 #[must_use]
 pub fn is_value_name(name: &str) -> bool {
-    name.starts_with(|it: char| it.is_ascii_alphabetic())
+    name.starts_with(|c: char| c.is_ascii_alphabetic())
         && name
             .chars()
-            .all(|it| it.is_ascii_alphanumeric() || "_-".contains(it))
+            .all(|c| c.is_ascii_alphanumeric() || "_-".contains(c))
 }
 
 impl Rule {
@@ -105,8 +105,8 @@ impl Rule {
     /// The rest of a sentence that starts with the value's name.
     pub fn accept(&self, given: &Value) -> Result<Value, String> {
         let text = json::number(given).or_else(|| given.as_str().map(str::to_owned));
-        let text = text.or_else(|| given.as_bool().map(|it| it.to_string()));
-        let text = text.filter(|it| it.len() <= VALUE_MAX && !it.contains(char::is_control));
+        let text = text.or_else(|| given.as_bool().map(|flag| flag.to_string()));
+        let text = text.filter(|text| text.len() <= VALUE_MAX && !text.contains(char::is_control));
         let text = text.ok_or(format!(
             "must be one line of at most {VALUE_MAX} bytes, or a number"
         ))?;

@@ -230,9 +230,12 @@ impl Scanner {
         let indicator = last_word.trim_end_matches(|character| "+-123456789".contains(character));
         // In `- |`, the text may begin right below the indicator.
         let is_item = line[indentation..].starts_with(indicator);
-        self.block_indentation = ["|", ">"]
-            .contains(&indicator)
-            .then_some(indentation.saturating_sub(usize::from(is_item)));
+        let parent_indentation = if is_item {
+            indentation.saturating_sub(1)
+        } else {
+            indentation
+        };
+        self.block_indentation = ["|", ">"].contains(&indicator).then_some(parent_indentation);
     }
 
     /// Whether a placeholder before `after` is in a key of JSON, TOML or YAML.

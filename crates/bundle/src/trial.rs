@@ -170,8 +170,8 @@ impl Failure {
                 self.reason
             );
         }
-        let now = running.map_or("nothing is installed".to_owned(), |it| {
-            format!("version {it} runs again")
+        let now = running.map_or("nothing is installed".to_owned(), |running| {
+            format!("version {running} runs again")
         });
         format!("{now}, because version {version} {}", self.reason)
     }

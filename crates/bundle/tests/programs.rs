@@ -38,7 +38,8 @@ fn links_inside_the_bundle_are_installed_and_checked() {
     let script = "mkdir -p lib/z bin; echo z >lib/z/z.1.2; ln -s z.1.2 lib/z/z.1; ln -s ./lib/z/ short
                   ln -s ../short/../z/z.1 bin/z; ln -s .. lib/root";
     let (source, dir) = read("1", script);
-    let (mut source, scratch) = (source.unwrap(), Scratch::beside(&dir.path().join("out")).unwrap());
+    let mut source = source.unwrap();
+    let scratch = Scratch::beside(&dir.path().join("out")).unwrap();
     let manifest = Manifest::parse(&source.pack(&scratch).unwrap()).unwrap();
     assert_eq!((manifest.format, manifest.oldest_agent()), (2, Some("0.4.0")));
     assert_eq!(
@@ -102,7 +103,7 @@ proptest! {
                 unpack(&signed, "any", archive.as_slice(), &dir).unwrap();
                 for path in links.iter().map(|link| dir.join(&link.path)) {
                     prop_assert!(path.canonicalize().unwrap().starts_with(&dir));
-                    prop_assert!(path.ancestors().skip(1).all(|it| !it.is_symlink()));
+                    prop_assert!(path.ancestors().skip(1).all(|parent| !parent.is_symlink()));
                 }
             }
         }
@@ -201,7 +202,9 @@ fn excluded_paths_are_neither_packed_nor_checked() {
 #[test]
 fn unsigned_python_caches_are_deleted_and_the_bundle_stays_valid() {
     let cache = |name| format!("pkg/__pycache__/{name}.cpython-311.pyc");
-    let (rewritten, intact, added) = (cache("a"), cache("b"), cache("c"));
+    let rewritten = cache("a");
+    let intact = cache("b");
+    let added = cache("c");
     let (manifest, archive) = honest(&[("pkg/a.py", "source"), (&rewritten, "old"), (&intact, "old")]);
     let parent = tempdir().unwrap();
     let dir = parent.path().join("new");

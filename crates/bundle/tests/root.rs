@@ -6,7 +6,8 @@ use crate::kit::{Key, honest, verified};
 
 #[test]
 fn only_an_explicit_grant_lets_a_key_act_as_root() {
-    let (key, root) = (Key::new(1), "root = true");
+    let key = Key::new(1);
+    let root = "root = true";
     for (name, entries, listed, grant, is_allowed) in [
         ("app", "[[capability]]\nuser = 'root'", "app", "", false),
         ("app", "[[check]]\nuser = 'nobody'", "*", "", false),
@@ -34,7 +35,7 @@ fn only_an_explicit_grant_lets_a_key_act_as_root() {
             key.entry(listed)
         ))
         .unwrap();
-        let refusal = trust.verify_for_root(&head).err().map(|it| it.code);
+        let refusal = trust.verify_for_root(&head).err().map(|error| error.code);
         assert_eq!(
             refusal,
             (!is_allowed).then_some(code::ROOT),
@@ -50,10 +51,8 @@ fn only_an_explicit_grant_lets_a_key_act_as_root() {
 
 #[test]
 fn import_takes_only_the_signed_contents() {
-    let (dir, new) = (
-        tempfile::tempdir().unwrap(),
-        verified(&honest(&[("a", "one"), ("b/c", "two")]).0).unwrap(),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let new = verified(&honest(&[("a", "one"), ("b/c", "two")]).0).unwrap();
     let import = |files: &str| {
         Store::at(dir.path()).install(&new, "linux", Files::Contents(&mut files.as_bytes()), None)
     };

@@ -25,7 +25,7 @@ fn manifest(version: &str) -> Manifest {
     Manifest {
         version: version.parse().unwrap(),
         settings: toml::from_str(RULES).unwrap(),
-        ..with_service(|it| it.secrets.push("password".to_owned()))
+        ..with_service(|service| service.secrets.push("password".to_owned()))
     }
 }
 
@@ -126,7 +126,7 @@ fn manifest_with_an_invalid_rule_or_credential_is_refused() {
         );
     }
     for name in ["../key", "a\nUser=root", "a:b", ""] {
-        let manifest = with_service(|it| it.secrets.push(name.to_owned()));
+        let manifest = with_service(|service| service.secrets.push(name.to_owned()));
         assert!(Manifest::parse(&manifest.encode()).is_err(), "{name:?}");
     }
 }
@@ -134,9 +134,8 @@ fn manifest_with_an_invalid_rule_or_credential_is_refused() {
 #[test]
 fn store_refuses_a_configuration_that_the_manifest_does_not_declare() {
     let (dir, store) = configured();
-    let (port, state) = (("port", "8090"), || {
-        fs::read(dir.path().join("hello/state.json")).unwrap()
-    });
+    let port = ("port", "8090");
+    let state = || fs::read(dir.path().join("hello/state.json")).unwrap();
     let before = state();
     for unfit in [
         config(&[], &[]),
@@ -282,7 +281,7 @@ proptest! {
             let source = source(name, *serial, *version);
             prop_assert_eq!(secret_of(&source), Some((name.as_str(), *serial)));
         }
-        let [kept, highest] = [0, 1].map(|at| versions[at].map(|it| it.parse().unwrap()));
+        let [kept, highest] = [0, 1].map(|at| versions[at].map(|text| text.parse().unwrap()));
         let secrets = secrets.iter().map(|(name, serial, version)| source(name, *serial, *version)).collect();
         let digest = config.clone();
         let report = Report { digest, config, kept, highest, is_altered, secrets, condition, cause, problem };

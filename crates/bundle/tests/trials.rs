@@ -47,10 +47,11 @@ fn install(store: &Store, version: &str) {
 
 /// The current, the previous and the highest version.
 fn versions(store: &Store) -> String {
-    let [current, previous] =
-        [store.current("hello"), store.previous("hello")].map(|it| it.unwrap().map(|it| it.version));
+    let [current, previous] = [store.current("hello"), store.previous("hello")]
+        .map(|found| found.unwrap().map(|installed| installed.version));
     let all = [current, previous, store.highest("hello").unwrap()];
-    all.map(|it| it.map_or("-".to_owned(), String::from)).join(" ")
+    all.map(|version| version.map_or("-".to_owned(), String::from))
+        .join(" ")
 }
 
 #[test]
@@ -119,22 +120,22 @@ fn service_cannot_add_a_line_to_its_unit() {
     golden("services.json", &with_service(|_| ()).encode());
     assert!(Manifest::parse(&with_service(|_| ()).encode()).is_ok());
     let edits: [fn(&mut Service, String); 6] = [
-        |it, text| it.name = text,
-        |it, text| it.program = text,
-        |it, text| it.args.push(text),
-        |it, text| it.groups.push(text),
-        |it, text| drop(it.env.insert(text, String::new())),
-        |it, text| drop(it.env.insert("A".to_owned(), text)),
+        |service, text| service.name = text,
+        |service, text| service.program = text,
+        |service, text| service.args.push(text),
+        |service, text| service.groups.push(text),
+        |service, text| drop(service.env.insert(text, String::new())),
+        |service, text| drop(service.env.insert("A".to_owned(), text)),
     ];
     for (edit, end) in edits
         .iter()
         .flat_map(|edit| ['\n', '\r', '\0'].map(|end| (edit, end)))
     {
-        let manifest = with_service(|it| edit(it, format!("a{end}User=root")));
+        let manifest = with_service(|service| edit(service, format!("a{end}User=root")));
         assert!(Manifest::parse(&manifest.encode()).is_err(), "{manifest:?}");
     }
     for program in ["./absent", "./serve", "it's"] {
-        let manifest = with_service(|it| it.program = program.to_owned());
+        let manifest = with_service(|service| service.program = program.to_owned());
         assert!(Manifest::parse(&manifest.encode()).is_err(), "{program}");
     }
 }
@@ -150,7 +151,7 @@ fn only_an_explicit_grant_lets_a_key_sign_services() {
         (Some("disk"), "root = true", Some(code::SERVICES)),
         (Some("disk"), "root = true\nservices = true", None),
     ] {
-        let manifest = with_service(|it| it.groups.extend(group.map(str::to_owned))).encode();
+        let manifest = with_service(|service| service.groups.extend(group.map(str::to_owned))).encode();
         let head = Head::new(manifest.clone(), vec![key.sign(&manifest)]).unwrap();
         // A grant for another name must not count.
         let list = format!(
@@ -158,7 +159,11 @@ fn only_an_explicit_grant_lets_a_key_sign_services() {
             key.entry("other"),
             key.entry("*")
         );
-        let found = Trust::parse(&list).unwrap().verify(&head).err().map(|it| it.code);
+        let found = Trust::parse(&list)
+            .unwrap()
+            .verify(&head)
+            .err()
+            .map(|error| error.code);
         assert_eq!(found, refusal, "{group:?} {grants}");
     }
 }

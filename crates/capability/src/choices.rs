@@ -14,7 +14,8 @@ use super::{Capability, FILE_GET, FILE_PUT, Fault, invalid, port, standard};
 ///
 /// Errors: the name or the address is invalid.
 pub fn port_text(name: &str, address: &str) -> Result<String, String> {
-    let (name, address) = (name.trim().to_lowercase(), address.trim());
+    let name = name.trim().to_lowercase();
+    let address = address.trim();
     port::listed(&name, address)?;
     Ok(format!("[[port]]\nname = {name:?}\naddress = {address:?}\n"))
 }

@@ -167,9 +167,9 @@ impl CheckEntry {
             ..Entry::default()
         };
         if let Some(builtin) = &self.builtin {
-            let names = SHIPPED.map(|it| it.0).join(", ");
-            let found = SHIPPED.into_iter().find(|it| it.0 == builtin);
-            let (name, usual, warning, critical) =
+            let names = SHIPPED.map(|(name, ..)| name).join(", ");
+            let found = SHIPPED.into_iter().find(|(name, ..)| *name == builtin);
+            let (name, default_interval, warning, critical) =
                 found.ok_or(format!("a check's `builtin` must be one of: {names}"))?;
             let warning = self
                 .warning
@@ -186,7 +186,7 @@ impl CheckEntry {
             }
             entry.args = [vec![warning.to_string(), critical.to_string()], self.ignore].concat();
             standard::call(&mut entry, &format!("check_{name}"));
-            every.get_or_insert(usual);
+            every.get_or_insert(default_interval);
         } else if self.warning.or(self.critical).is_some() || !self.ignore.is_empty() {
             return Err(
                 "`warning`, `critical` and `ignore` need `builtin`; give a program `args`".to_owned(),

@@ -35,7 +35,9 @@ pub struct Fault {
 
 /// Like [`load`], but leaves out what is invalid, and returns that separately.
 pub fn load_usable(files: &[PathBuf]) -> (Vec<Capability>, Vec<Fault>) {
-    let (mut all, mut faults, mut names) = (builtins(), Vec::new(), Names::new());
+    let mut all = builtins();
+    let mut faults = Vec::new();
+    let mut names = Names::new();
     for path in files {
         let found = usable_entries(path, &mut faults).unwrap_or_else(|error| {
             let name = path
@@ -56,7 +58,7 @@ pub fn load_usable(files: &[PathBuf]) -> (Vec<Capability>, Vec<Fault>) {
                 && entry
                     .directories
                     .iter()
-                    .any(|it| it.is_absolute() && !it.exists());
+                    .any(|dir| dir.is_absolute() && !dir.exists());
             match names.take(entry, path) {
                 Ok(capability) => all.push(capability),
                 Err(why) => faults.push(Fault {
@@ -90,7 +92,7 @@ fn usable_entries(path: &Path, faults: &mut Vec<Fault>) -> Result<Vec<(usize, En
     for (number, line) in text.split_inclusive('\n').enumerate() {
         if ["[[capability]]", "[[mcp]]", "[[check]]", "[[port]]"]
             .iter()
-            .any(|it| line.trim_start().starts_with(it))
+            .any(|header| line.trim_start().starts_with(header))
         {
             parts.push("\n".repeat(number));
         }
@@ -164,7 +166,12 @@ impl Names {
             return Err(format!("more than {MAX_CAPABILITIES} capabilities on one node"));
         }
         if capability.port().is_some()
-            && self.0.iter().filter(|it| it.starts_with(port::PREFIX)).count() > PORTS
+            && self
+                .0
+                .iter()
+                .filter(|name| name.starts_with(port::PREFIX))
+                .count()
+                > PORTS
         {
             return Err(format!("more than {PORTS} ports on one node"));
         }

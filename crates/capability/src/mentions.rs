@@ -14,9 +14,12 @@ fn expand(text: &str, env: &[(&str, String)]) -> String {
     parts.fold(first, |done, part| {
         let part = part.trim_start_matches('{');
         let rest = part.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
-        let found = env.iter().find(|it| it.0 == &part[..part.len() - rest.len()]);
+        let name = &part[..part.len() - rest.len()];
+        let found = env.iter().find(|(known, _)| *known == name);
         let is_within = done.ends_with(|c: char| c.is_alphanumeric() || "/-_.".contains(c));
-        done + found.map_or(if is_within { "*" } else { "." }, |it| &it.1) + rest.trim_start_matches('}')
+        let fallback = if is_within { "*" } else { "." };
+        let value = found.map_or(fallback, |(_, value)| value.as_str());
+        done + value + rest.trim_start_matches('}')
     })
 }
 
@@ -27,7 +30,7 @@ fn words(text: &str) -> Vec<String> {
     let unquoted = text.replace("\\ ", "\0").replace(QUOTES, "");
     let pieces = text
         .split(QUOTES)
-        .flat_map(|it| it.split(is_operator).chain([it]));
+        .flat_map(|piece| piece.split(is_operator).chain([piece]));
     let all = pieces.chain(unquoted.split(|c: char| c.is_whitespace() || is_operator(c)));
     // An option's value may be attached, as in `-Ilib` and `-xf/srv/a`.
     let with_values = all.chain([text]).flat_map(|word| {
@@ -51,7 +54,7 @@ pub fn mentions(program: &Program, dir: &Path) -> BTreeSet<PathBuf> {
     let arguments = program
         .args
         .iter()
-        .flat_map(|it| [words(it), words(&expand(it, &env))].concat());
+        .flat_map(|arg| [words(arg), words(&expand(arg, &env))].concat());
     let arguments: BTreeSet<PathBuf> = arguments.map(path).collect();
     let mut all = BTreeSet::from([dir.to_owned(), dir.join(&program.path)]);
     all.extend(
@@ -65,12 +68,12 @@ pub fn mentions(program: &Program, dir: &Path) -> BTreeSet<PathBuf> {
         .map(|argument| dir.join(argument))
         .filter(|path| path.is_dir());
     for base in bases.chain([dir.to_owned()]) {
-        all.extend(arguments.iter().map(|it| base.join(it)));
+        all.extend(arguments.iter().map(|argument| base.join(argument)));
     }
     // In `/srv/bin python3`, the path ends at the space unless a file has that name.
     let cut = |path: PathBuf| match path
         .file_name()
-        .and_then(|it| it.to_str()?.split_once(char::is_whitespace))
+        .and_then(|name| name.to_str()?.split_once(char::is_whitespace))
     {
         Some((name, _)) if !path.is_symlink() && !path.exists() => path.with_file_name(name),
         _ => path,

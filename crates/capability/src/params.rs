@@ -30,8 +30,8 @@ impl Params {
     pub(super) fn schema(&self, args: &[String]) -> Result<String, String> {
         if let Some(name) = args
             .iter()
-            .filter_map(|it| placeholder(it))
-            .find(|it| !self.0.contains_key(*it))
+            .filter_map(|arg| placeholder(arg))
+            .find(|name| !self.0.contains_key(*name))
         {
             return Err(format!("the argument {{{name}}} has no rule; add params.{name}"));
         }
@@ -46,7 +46,7 @@ impl Params {
                 return Err(format!(
                     "params.{name} cannot have a `type`; give it `one_of`, a `pattern`, or a range"
                 ));
-            } else if args.iter().any(|it| *it != whole && it.contains(&whole)) {
+            } else if args.iter().any(|arg| *arg != whole && arg.contains(&whole)) {
                 return Err(format!(
                     "{whole} must be a whole argument, as in args = [\"--{name}\", \"{whole}\"]"
                 ));
@@ -59,7 +59,7 @@ impl Params {
         let required = self
             .0
             .iter()
-            .filter(|(_, it)| it.default.is_none())
+            .filter(|(_, param)| param.default.is_none())
             .map(|(name, _)| name);
         palyra_host::schema::compact(&json!({
             "type": "object",
@@ -95,7 +95,7 @@ impl Params {
         for (name, param) in &self.0 {
             let value = given
                 .get(name)
-                .filter(|it| !it.is_null())
+                .filter(|value| !value.is_null())
                 .or(param.default.as_ref());
             let value = value.ok_or_else(|| format!("{name} is missing; add --set {name}=VALUE"))?;
             values.insert(
@@ -115,11 +115,13 @@ impl Params {
     /// The words that may become arguments, for the protection of programs. A pattern that allows a slash
     /// stands for every directory.
     pub fn possible_arguments(&self, args: &[String]) -> Vec<String> {
-        let used = Vec::from_iter(args.iter().filter_map(|it| self.0.get(placeholder(it)?)));
-        let listed = used.iter().flat_map(|it| it.one_of.iter().flatten().cloned());
+        let used = Vec::from_iter(args.iter().filter_map(|arg| self.0.get(placeholder(arg)?)));
+        let listed = used
+            .iter()
+            .flat_map(|param| param.one_of.iter().flatten().cloned());
         let any_path = used
             .iter()
-            .filter_map(|it| it.pattern.as_deref())
+            .filter_map(|param| param.pattern.as_deref())
             .any(may_match_a_slash);
         listed.chain(any_path.then(|| "/*".repeat(32))).collect()
     }
@@ -132,7 +134,7 @@ fn may_match_a_slash(pattern: &str) -> bool {
     };
     let separators = if cfg!(windows) { "/\\" } else { "/" };
     atom.find_iter(pattern)
-        .any(|it| Regex::new(it.as_str()).map_or(true, |it| it.is_match(separators)))
+        .any(|found| Regex::new(found.as_str()).map_or(true, |regex| regex.is_match(separators)))
 }
 
 #[cfg(test)]
@@ -180,7 +182,7 @@ mod tests {
         let pieces = ["", "a", "-", ";", " ", "\n", "\0", "ü"];
         for number in 0..8usize.pow(3) {
             let word = String::from_iter((0..3).map(|place| pieces[number >> (3 * place) & 7]));
-            let is_allowed = word.starts_with('a') && word.chars().all(|it| "a-".contains(it));
+            let is_allowed = word.starts_with('a') && word.chars().all(|c| "a-".contains(c));
             assert_eq!(
                 bind(&json!({"unit": "till", "word": word}).to_string()).is_ok(),
                 is_allowed,

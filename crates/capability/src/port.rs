@@ -51,7 +51,7 @@ pub fn parse_address(text: &str) -> Result<Address, String> {
     let address = whole
         .parse::<Address>()
         .ok()
-        .filter(|it| it.port() != 0 && port.parse() == Ok(it.port()));
+        .filter(|address| address.port() != 0 && port.parse() == Ok(address.port()));
     address.ok_or_else(|| {
         format!("{text:?} is not an address: write 22, 127.0.0.1:22, [::1]:22 or printer.lan:631")
     })
@@ -68,7 +68,7 @@ impl PortEntry {
             other => parse_address(other.as_str().unwrap_or_default())?,
         };
         let max_duration = self.max_duration.as_deref().map(parse_duration).transpose()?;
-        if max_duration.is_some_and(|it| it.as_secs() == 0) {
+        if max_duration.is_some_and(|limit| limit.as_secs() == 0) {
             return Err("`max_duration` must be at least 1s; leave it out for no limit".to_owned());
         }
         let base = builtin::make(

@@ -19,7 +19,7 @@ pub fn may_follow(status: ExitStatus) -> bool {
 /// Whether the program has decided not to reboot: its output, or the last line of it, has `"rebooted": false`.
 pub fn is_declined(output: &[u8]) -> bool {
     let last = output.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
-    let declines = |text| palyra_host::json::parse(text).is_ok_and(|it| it["rebooted"] == false);
+    let declines = |text| palyra_host::json::parse(text).is_ok_and(|value| value["rebooted"] == false);
     declines(output) || last.is_some_and(declines)
 }
 

@@ -53,11 +53,11 @@ pub fn review_entries(
             let problem = match &taken {
                 Err(why) => Some(why.clone()),
                 Ok(
-                    it @ Capability {
+                    capability @ Capability {
                         action: Action::Program(program),
                         ..
                     },
-                ) => obstacle(it, program),
+                ) => obstacle(capability, program),
                 Ok(_) => None,
             };
             all.push(Reviewed {

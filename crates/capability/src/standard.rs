@@ -64,7 +64,9 @@ pub fn takes_unit(name: &str) -> bool {
 fn stops_agent(name: &str, unit: &str) -> bool {
     let own = ["palyra-node", "palyra-agent", "palyra-runner"];
     ["service.stop", "service.restart"].contains(&name)
-        && own.iter().any(|it| unit.split(['.', '@']).next() == Some(it))
+        && own
+            .iter()
+            .any(|own_unit| unit.split(['.', '@']).next() == Some(own_unit))
 }
 
 /// Makes `entry` call a function of the script, with its own arguments.
@@ -149,7 +151,7 @@ fn spellings(name: &str, units: &[String]) -> Result<Vec<String>, String> {
     for unit in units {
         let is_plain = unit
             .chars()
-            .all(|it| it.is_ascii_alphanumeric() || ":-_.\\@".contains(it));
+            .all(|c| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c));
         if !is_plain || !unit.starts_with(char::is_alphanumeric) {
             return Err(format!(
                 "{unit:?} is not the name of one unit, such as till or backup.timer"
@@ -161,7 +163,10 @@ fn spellings(name: &str, units: &[String]) -> Result<Vec<String>, String> {
         }
         let short = unit.strip_suffix(".service").unwrap_or(unit);
         let types = "automount device mount path scope slice socket swap target timer";
-        match types.split(' ').any(|it| short.ends_with(&format!(".{it}"))) {
+        match types
+            .split(' ')
+            .any(|suffix| short.ends_with(&format!(".{suffix}")))
+        {
             true => all.push(unit.clone()),
             false => all.extend([short.to_owned(), format!("{short}.service")]),
         }
@@ -179,7 +184,7 @@ pub(super) fn expand(mut given: Entry, name: &str) -> Result<Entry, String> {
         let known = Vec::from_iter(
             others
                 .chain(all.keys().map(String::as_str))
-                .map(|it| format!("{it:?}")),
+                .map(|builtin| format!("{builtin:?}")),
         );
         return Err(format!("`builtin` must be {}, not {name:?}", known.join(", ")));
     };

@@ -37,7 +37,9 @@ fn code_unit(text: &[u8]) -> Option<u16> {
 pub fn parse(text: &[u8]) -> Result<Value> {
     // Marking could make a mistake valid, as in `{1.0:2}`, and would shift its position.
     serde_json::from_slice::<serde::de::IgnoredAny>(text)?;
-    let (mut marked, mut rest, mut is_in_string) = (Vec::with_capacity(text.len()), text, false);
+    let mut marked = Vec::with_capacity(text.len());
+    let mut rest = text;
+    let mut is_in_string = false;
     while let Some(first) = rest.first() {
         let (length, replacement) = match first {
             b'\\' => match (code_unit(rest), rest.get(6..).and_then(code_unit)) {
@@ -47,12 +49,16 @@ pub fn parse(text: &[u8]) -> Result<Value> {
             },
             b'-' | b'0'..=b'9' if !is_in_string => {
                 let number = String::from_utf8_lossy(&rest[..number_length(rest)]);
-                let is_kept = number.parse::<Number>().is_ok_and(|it| it.to_string() == number);
+                let is_kept = number
+                    .parse::<Number>()
+                    .is_ok_and(|parsed| parsed.to_string() == number);
                 (number.len(), (!is_kept).then(|| format!("\"{}{number}\"", *TAG)))
             }
             _ => (1, None),
         };
-        is_in_string ^= *first == b'"';
+        if *first == b'"' {
+            is_in_string = !is_in_string;
+        }
         marked.extend_from_slice(replacement.as_ref().map_or(&rest[..length], String::as_bytes));
         rest = &rest[length..];
     }
@@ -125,7 +131,9 @@ mod tests {
         const ATOMS: &str = r#"1.10 1234e56 1E5 -0 -0.0 1e400 89420310123456789012 94.52706955539223 7 -2.5 true null
             "1.10" "\\" "\"1.0" "\\ud83d" "é😀" {} []"#;
         fn document(random: &mut impl FnMut(usize) -> usize, depth: u32) -> String {
-            let (kind, count, atoms) = (random(4), 1 + random(3), Vec::from_iter(ATOMS.split_whitespace()));
+            let kind = random(4);
+            let count = 1 + random(3);
+            let atoms = Vec::from_iter(ATOMS.split_whitespace());
             if depth == 0 || kind > 1 {
                 return atoms[random(atoms.len())].to_owned();
             }

@@ -61,7 +61,7 @@ pub fn with_moved_modules(filter: &str) -> String {
     let mut directives = Vec::new();
     for directive in filter
         .split(',')
-        .filter_map(|it| it.trim().strip_prefix("palyra_"))
+        .filter_map(|directive| directive.trim().strip_prefix("palyra_"))
     {
         let (target, level) = directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
         for (old, new) in MOVED.lines().filter_map(|line| line.trim().split_once(' ')) {

@@ -27,7 +27,7 @@ impl<'a> Parts<'a> {
     pub fn of(text: &'a str) -> Parts<'a> {
         let is_scheme = |name: &str| {
             name.chars()
-                .all(|it| it.is_ascii_alphanumeric() || "+-.".contains(it))
+                .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
         };
         let (scheme, rest) = match text.split_once("://") {
             Some((scheme, rest)) if is_scheme(scheme) => (Some(scheme.to_ascii_lowercase()), rest),
@@ -39,7 +39,7 @@ impl<'a> Parts<'a> {
         let (authority, path) = before(start, &['/', '\\']);
         let (user, server) = authority
             .rsplit_once('@')
-            .map_or((None, authority), |it| (Some(it.0), it.1));
+            .map_or((None, authority), |(user, server)| (Some(user), server));
         Parts {
             scheme,
             rest,
@@ -76,12 +76,15 @@ mod tests {
 
     #[test]
     fn user_ends_at_the_last_at_sign_before_the_path() {
-        let it = Parts::of("HTTPS://ann:p@ss@[::1]:8/a@b?c=x://y#d?");
+        let parts = Parts::of("HTTPS://ann:p@ss@[::1]:8/a@b?c=x://y#d?");
         assert_eq!(
-            (it.scheme_or(""), it.user, it.server),
+            (parts.scheme_or(""), parts.user, parts.server),
             ("https", Some("ann:p@ss"), "[::1]:8")
         );
-        assert_eq!((it.path, it.query, it.fragment), ("/a@b", "?c=x://y", "#d?"));
+        assert_eq!(
+            (parts.path, parts.query, parts.fragment),
+            ("/a@b", "?c=x://y", "#d?")
+        );
         assert_eq!(Parts::of("a/?b=x://y").scheme, None);
     }
 
@@ -90,15 +93,15 @@ mod tests {
         let pieces = ["", "a", "://", "@", "/", "?", "#", "ü"];
         for number in 0..8usize.pow(5) {
             let text = String::from_iter((0..5).map(|place| pieces[number >> (3 * place) & 7]));
-            let it = Parts::of(&text);
-            let scheme = it
+            let parts = Parts::of(&text);
+            let scheme = parts
                 .scheme
                 .as_ref()
                 .map(|name| format!("{name}://"))
                 .unwrap_or_default();
-            let user = it.user.map(|name| format!("{name}@")).unwrap_or_default();
-            assert_eq!(format!("{scheme}{user}{}{}", it.server, it.tail()), text);
-            assert!(!it.server.contains(['/', '?', '#', '@']), "{text}");
+            let user = parts.user.map(|name| format!("{name}@")).unwrap_or_default();
+            assert_eq!(format!("{scheme}{user}{}{}", parts.server, parts.tail()), text);
+            assert!(!parts.server.contains(['/', '?', '#', '@']), "{text}");
         }
     }
 }

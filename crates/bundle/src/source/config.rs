@@ -128,7 +128,8 @@ impl Config {
 /// Returns the tables of `text` that are under one of the `wanted` keys. Other lines become empty, so that the agent's
 /// errors give the line numbers of `bundle.toml`. Serialising the values again would also reorder input schemas.
 fn sections(text: &str, wanted: &[(&str, &Option<Value>)]) -> Result<String, String> {
-    let (mut kept, mut keeping) = (String::new(), false);
+    let mut kept = String::new();
+    let mut keeping = false;
     for line in text.lines() {
         let header = line
             .trim_start()

@@ -37,7 +37,11 @@ impl LeftOut {
             require_literal_separator: true,
             ..glob::MatchOptions::new()
         };
-        self.own.contains(&location) || self.patterns.iter().any(|it| it.matches_with(path, options))
+        self.own.contains(&location)
+            || self
+                .patterns
+                .iter()
+                .any(|pattern| pattern.matches_with(path, options))
     }
 }
 
@@ -56,7 +60,8 @@ pub(super) fn list(
     let real = fs::canonicalize(dir).map_err(failed)?;
     for entry in fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
-        let (location, metadata) = (entry.path(), entry.metadata().map_err(failed)?);
+        let location = entry.path();
+        let metadata = entry.metadata().map_err(failed)?;
         let refuse = |why: &str| Err(Error::new(code::SOURCE, format!("{location:?} {why}")));
         let Ok(name) = entry.file_name().into_string() else {
             return refuse("has a name that is not UTF-8");
@@ -93,7 +98,8 @@ pub(super) fn list(
         } else if header(&path, 0, 0).is_err() {
             return refuse("has too long a path: tar holds a name of 100 bytes in a directory of 155 bytes");
         }
-        let (mut file, mut start) = (File::open(&location).map_err(unreadable)?, Vec::new());
+        let mut file = File::open(&location).map_err(unreadable)?;
+        let mut start = Vec::new();
         (&mut file).take(64).read_to_end(&mut start).map_err(unreadable)?;
         if start.starts_with(b"-----BEGIN ") && String::from_utf8_lossy(&start).contains("PRIVATE KEY") {
             remarks.keys.insert(location.clone());

@@ -13,7 +13,8 @@ impl Installed {
     /// The JSON file with the settings. It exists if the manifest declares any, and its text never changes.
     #[must_use]
     pub fn settings_file(&self) -> PathBuf {
-        let (manifest, config) = (self.digest.get(..12).unwrap_or_default(), self.config.digest());
+        let manifest = self.digest.get(..12).unwrap_or_default();
+        let config = self.config.digest();
         self.dir
             .with_file_name(format!("{SETTINGS}{manifest}{config}.json"))
     }

@@ -48,7 +48,8 @@ impl Port {
 
     fn open(peer: SocketAddr) -> io::Result<Arc<Port>> {
         let socket = Socket::towards(peer)?;
-        let (shared, runtime) = (Arc::clone(&socket), Arc::new(TokioRuntime));
+        let shared = Arc::clone(&socket);
+        let runtime = Arc::new(TokioRuntime);
         let endpoint = Endpoint::new_with_abstract_socket(EndpointConfig::default(), None, shared, runtime)?;
         Ok(Arc::new(Port { endpoint, socket }))
     }

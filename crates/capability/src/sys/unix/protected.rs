@@ -42,7 +42,8 @@ pub fn exposure(path: &Path) -> io::Result<Option<String>> {
         return Ok((!is_read_only(path)?).then(|| why.to_owned()));
     }
     walk(path, &|path, found, entry| {
-        let is_guarded = found.mode() & STICKY != 0 && entry.is_some_and(|it| it.uid() != user.as_raw());
+        let is_guarded =
+            found.mode() & STICKY != 0 && entry.is_some_and(|entry| entry.uid() != user.as_raw());
         changeable(path, found.uid(), is_guarded)
     })
 }
@@ -62,7 +63,7 @@ pub fn check_owner(path: &Path, user: &str) -> Result<(), String> {
     let exposed = walk(path, &|path, found, entry| {
         // The group's bits are also the mask of an access control list.
         let is_shared = found.mode() & 0o022 != 0 && (found.mode() & STICKY == 0 || entry.is_none());
-        let is_foreign_link = entry.is_some_and(|it| it.is_symlink() && !owners.contains(&it.uid()));
+        let is_foreign_link = entry.is_some_and(|entry| entry.is_symlink() && !owners.contains(&entry.uid()));
         Ok((is_shared || is_foreign_link || !owners.contains(&found.uid()))
             .then(|| path.display().to_string()))
     });
@@ -80,17 +81,18 @@ pub fn check_owner(path: &Path, user: &str) -> Result<(), String> {
 /// directory that is open to all.
 pub fn check_not_owned_by(path: &Path, user: &str) -> Result<(), String> {
     let User { uid, gid, .. } = account(user)?;
-    let is_theirs =
-        |it: &Metadata| it.uid() == uid.as_raw() || it.gid() == gid.as_raw() && it.mode() & 0o020 != 0;
+    let is_theirs = |metadata: &Metadata| {
+        metadata.uid() == uid.as_raw() || metadata.gid() == gid.as_raw() && metadata.mode() & 0o020 != 0
+    };
     let existing = path
         .ancestors()
-        .find(|it| it.symlink_metadata().is_ok())
+        .find(|ancestor| ancestor.symlink_metadata().is_ok())
         .unwrap_or(path);
     let exposed = walk(existing, &|path, found, entry| {
         let is_open = found.is_dir() && found.mode() & (STICKY | 0o002) == 0o002;
         Ok((is_open || is_theirs(found) || entry.is_some_and(is_theirs)).then(|| path.display().to_string()))
     });
-    // A process's own entries in /proc, such as /dev/stdout, belong to whoever looks.
+    // A process's own entries in /proc, such as /dev/stdout, belong to the user of the process that reads them.
     match exposed.ok().flatten().filter(|at| !at.starts_with("/proc")) {
         Some(_) => Err(format!(
             "the agent's user can change {}; keep it where only root can write",
@@ -106,10 +108,12 @@ type Judge<'a> = &'a dyn Fn(&Path, &Metadata, Option<&Metadata>) -> io::Result<O
 /// Resolves the path one name at a time, so that the directories that hold links are judged too.
 fn walk(path: &Path, judge: Judge<'_>) -> io::Result<Option<String>> {
     let mut rest: Vec<PathBuf> = path.iter().rev().map(PathBuf::from).collect();
-    let (mut at, mut links) = (PathBuf::from("/"), 0);
+    let mut at = PathBuf::from("/");
+    let mut links = 0;
     while let Some(name) = rest.pop() {
         let next = at.join(name);
-        let (dir, entry) = (fs::metadata(&at)?, fs::symlink_metadata(&next)?);
+        let dir = fs::metadata(&at)?;
+        let entry = fs::symlink_metadata(&next)?;
         if let Some(why) = judge(&at, &dir, Some(&entry))? {
             return Ok(Some(why));
         }

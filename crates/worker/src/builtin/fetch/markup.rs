@@ -64,7 +64,8 @@ impl<'a> Tokens<'a> {
             }
         }
         if !tag.is_empty {
-            (self.rest, self.unclosed) = ("", Some(format!("<{}>", tag.name)));
+            self.rest = "";
+            self.unclosed = Some(format!("<{}>", tag.name));
         }
     }
 }

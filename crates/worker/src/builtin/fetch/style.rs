@@ -35,11 +35,13 @@ impl Style {
                 is_in(properties, key.trim())
                     && value
                         .split([' ', '\t', '\r', '\n', '!'])
-                        .any(|it| is_in(values, it))
+                        .any(|word| is_in(values, word))
             })
         };
         // A reader can expand `until-found` content.
-        let is_hidden = tag.attribute("hidden").is_some_and(|it| it != "until-found");
+        let is_hidden = tag
+            .attribute("hidden")
+            .is_some_and(|value| value != "until-found");
         match tag.name.as_str() {
             // A page that hides all of itself has a script that shows it.
             "html" | "body" => Style::Plain,
