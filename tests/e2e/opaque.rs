@@ -171,7 +171,7 @@ fn text_output_stays_text_and_a_failed_programs_output_is_shown() {
     assert!(
         [r#""on": "NO""#, r#"at: "16:34""#, "a: b"]
             .iter()
-            .all(|it| yaml.contains(it)),
+            .all(|line| yaml.contains(line)),
         "{yaml}"
     );
 }

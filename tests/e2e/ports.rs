@@ -25,14 +25,15 @@ pub(crate) fn server() -> u16 {
         listener
             .incoming()
             .flatten()
-            .for_each(|it| drop(std::thread::spawn(move || serve(it))))
+            .for_each(|stream| drop(std::thread::spawn(move || serve(stream))))
     });
     port
 }
 
 /// A cluster with a second admin `ann`, and a node for each transport. Each lists `echo`, `brief` and `ssh`.
 fn cluster(replicas: u64, transports: &[&str]) -> Lab {
-    let (mut lab, port) = (Lab::new(replicas), server());
+    let mut lab = Lab::new(replicas);
+    let port = server();
     let ports = format!(
         "\u{feff}[[port]]\r\nname = 'Echo'\r\naddress = {port}\r\n\
          [[port]]\nname = 'brief'\naddress = 'localhost:{port}'\nmax_duration = '1s'\n"
@@ -60,7 +61,7 @@ pub(crate) fn listen(lab: &mut Lab, name: &str, line: &str) -> String {
     wait_for("the local port", || lab.output_of(name).contains("Ctrl-C"));
     lab.output_of(name)
         .split([' ', '/', '\n'])
-        .find(|it| it.starts_with("127."))
+        .find(|word| word.starts_with("127."))
         .unwrap()
         .to_owned()
 }
@@ -89,7 +90,7 @@ pub(crate) fn await_cut(mut socket: &TcpStream) {
 #[track_caller]
 fn await_ends(lab: &Lab, reasons: &str) {
     let ends = r#"journal --action stream.closed -o json | sed -n 's/.*"reason": "\(.*\)".*/\1/p' | xargs"#;
-    lab.repeat(ends, |it| it.code == 0 && it.ok() == reasons);
+    lab.repeat(ends, |output| output.code == 0 && output.ok() == reasons);
 }
 
 #[test]
@@ -131,7 +132,8 @@ fn only_listed_ports_are_reached_and_only_while_they_are_listed() {
     let removed = open(&listen(&mut lab, "removed", "palyra node connect quic echo"));
     let address = listen(&mut lab, "upload", "palyra node connect grpc echo");
     for _ in 0..10 {
-        let (mut upload, mut reply) = (open(&address), [0; 3]);
+        let mut upload = open(&address);
+        let mut reply = [0; 3];
         let _ = upload.write_all(&[&b"refuse\n"[..], &vec![0; 3 << 20]].concat());
         assert!(upload.read_exact(&mut reply).is_ok() && reply == *b"no\n");
     }

@@ -35,7 +35,8 @@ fn offering(node: &Credential, mark: &[u8]) -> Arc<rustls::ClientConfig> {
 }
 
 fn dial(lab: &Lab, node: &Credential, mark: &[u8]) -> Result<(), ConnectError> {
-    let (address, tls) = (lab.node_addr(1), offering(node, mark));
+    let address = lab.node_addr(1);
+    let tls = offering(node, mark);
     block(async {
         connect::connect(&address, &tls, &ConnectOptions::default())
             .await
@@ -58,7 +59,8 @@ fn configure(lab: &mut Lab, id: u64, settings: &str) {
 fn stall(lab: &Lab, node: &Credential) -> TcpStream {
     let name = "localhost".try_into().unwrap();
     let mut tls = rustls::ClientConnection::new(offering(node, ALPN_AGENT), name).unwrap();
-    let (mut socket, mut hello) = (TcpStream::connect(lab.node_addr(1)).unwrap(), Vec::new());
+    let mut socket = TcpStream::connect(lab.node_addr(1)).unwrap();
+    let mut hello = Vec::new();
     tls.write_tls(&mut hello).unwrap();
     socket.write_all(&hello).unwrap();
     socket.read_exact(&mut [0]).unwrap();
@@ -94,13 +96,14 @@ fn replica_without_a_quorum_makes_no_handshake_with_agents_and_still_answers_ope
     let mut lab = Lab::new(3);
     let node = identity(&enrol(&lab, "a")).1;
     lab.lose(&[2, 3]);
-    let cause = |error: ConnectError| error.deferral().map(|it| it.cause);
+    let cause = |error: ConnectError| error.deferral().map(|deferral| deferral.cause);
     wait_for("a deferral", || {
         dial(&lab, &node, ALPN_AGENT).err().and_then(cause) == Some(Cause::Stale)
     });
     let handshakes = metric(&lab, 1, "node_handshakes_total");
     let (own, trust) = node.for_tls().unwrap();
-    let (address, options) = (format!("127.0.0.1:{}", lab.port(1, 3)), QuicOptions::default());
+    let address = format!("127.0.0.1:{}", lab.port(1, 3));
+    let options = QuicOptions::default();
     let older = quic::mutual(trust, own, None).unwrap();
     let mut tls = Arc::clone(&older);
     Arc::make_mut(&mut tls).alpn_protocols.push(ALPN_AGENT.to_vec());
@@ -152,10 +155,8 @@ fn idle_nodes_move_to_an_empty_replica_and_a_stopping_one_sends_the_others_there
     let job = lab.field("node invoke busy waits --no-wait", "id");
     // These nodes accept no offers, like agents of earlier releases.
     let puppet = |number: u64| {
-        let (dir, address) = (
-            enrol(&lab, &format!("old-{number}")),
-            lab.node_addr(number % 2 + 1),
-        );
+        let dir = enrol(&lab, &format!("old-{number}"));
+        let address = lab.node_addr(number % 2 + 1);
         block(Puppet::attach(&dir, &address, vec![]))
     };
     let _old = Vec::from_iter((0..38).map(|number| puppet(number).unwrap()));
@@ -199,10 +200,8 @@ fn dead_leader_is_not_taken_for_an_empty_replica() {
     let leader = lab.json("cluster status")["leader_id"].as_u64().unwrap();
     let others = Vec::from_iter((1..=3).filter(|id| *id != leader));
     let attach = |number: usize| {
-        let (dir, address) = (
-            enrol(&lab, &format!("n{number}")),
-            lab.node_addr(others[number % 2]),
-        );
+        let dir = enrol(&lab, &format!("n{number}"));
+        let address = lab.node_addr(others[number % 2]);
         block(Puppet::attach(&dir, &address, vec![])).unwrap()
     };
     let _nodes = Vec::from_iter((0..36).map(attach));

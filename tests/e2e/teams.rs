@@ -9,7 +9,8 @@ use crate::ports::{await_cut, listen, open, server, works};
 
 /// Starts a replica, and writes `node.toml`, which lists the ports `echo` and `guarded`.
 fn cluster() -> Lab {
-    let (lab, port) = (Lab::new(1), server());
+    let lab = Lab::new(1);
+    let port = server();
     lab.until("cluster status", |now| now["feature_level"].as_u64() >= Some(6));
     let entry = |name| format!("[[port]]\nname = '{name}'\naddress = {port}\n");
     std::fs::write(lab.path().join("node.toml"), entry("echo") + &entry("guarded")).unwrap();
@@ -74,8 +75,8 @@ fn limited_operator_has_a_whole_product_with_fewer_machines() {
     assert!(missing.code == 8 && !missing.has("south-1"), "{missing}");
     tim("doctor").exits(3, "E3100*limited to teams (north)");
     // The commands before it have made no refused call in the background.
-    let denials = lab.repeat("journal --action access.denied -o jsonl", |it| {
-        it.has("InspectReplicas")
+    let denials = lab.repeat("journal --action access.denied -o jsonl", |output| {
+        output.has("InspectReplicas")
     });
     assert_eq!(denials.ok().lines().count(), 1, "{denials}");
     tim("team assign north south-1").exits(3, "admin");

@@ -42,7 +42,8 @@ fn anchors(text: &str) -> BTreeSet<String> {
             && let Some(heading) = line.trim_start_matches('#').strip_prefix(' ')
         {
             let base = slug(heading);
-            let (mut anchor, mut repeats) = (base.clone(), 0);
+            let mut anchor = base.clone();
+            let mut repeats = 0;
             while !found.insert(anchor) {
                 repeats += 1;
                 anchor = format!("{base}-{repeats}");

@@ -120,7 +120,9 @@ fn interrupt_everywhere(old: usize, new: usize) {
                 );
             }
             let has_changed = versions.contains(&new);
-            mixed += u32::from(has_changed && present != expected(new));
+            if has_changed && present != expected(new) {
+                mixed += 1;
+            }
 
             let has_reloaded = change(&ledger, next).unwrap_or_else(|why| panic!("{case}: {why}"));
             assert!(

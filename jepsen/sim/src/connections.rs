@@ -48,7 +48,7 @@ pub(crate) fn check(state: &MemRead) -> Option<String> {
     let mut is_open = BTreeMap::new();
     for row in journal::last_rows(state, usize::MAX)
         .into_iter()
-        .filter(|it| it.action.starts_with("stream."))
+        .filter(|row| row.action.starts_with("stream."))
     {
         let opens = row.action == "stream.opened";
         if is_open.insert(row.subject.clone(), opens) != Some(true) && !opens {
@@ -58,6 +58,6 @@ pub(crate) fn check(state: &MemRead) -> Option<String> {
             ));
         }
     }
-    let (id, _) = is_open.into_iter().find(|it| it.1)?;
+    let (id, _) = is_open.into_iter().find(|(_, open)| *open)?;
     Some(format!("connection.one-end: {id} has no end"))
 }

@@ -101,7 +101,7 @@ pub(crate) async fn live(cluster: &Rc<Cluster>, devices: &[Id]) {
     // The other seeds leave a paused deployment as it is.
     let resumes = chance::percent(80);
     if settle(&fleet, resumes).await {
-        // Nothing but the machine's own report now tells the leader to repair it.
+        // Only the machine's own report can now make the leader repair it.
         fleet.any_machine().borrow_mut().host.edit_files();
         let stale_at = Rc::new(Cell::new(None));
         let watcher = spawn_local(quiet::watch_staleness(cluster.clone(), stale_at.clone()));
@@ -122,7 +122,7 @@ pub(crate) async fn live(cluster: &Rc<Cluster>, devices: &[Id]) {
             fleet
                 .machines
                 .iter()
-                .filter_map(|it| it.borrow().check_given(&rows)),
+                .filter_map(|machine| machine.borrow().check_given(&rows)),
         );
         problems.extend(check_restore(cluster, state));
         let made = CHECKS.iter().filter(|check| **check != "deployment.quiet");
@@ -143,7 +143,8 @@ impl Fleet {
     /// Compares the machines with the deployment's status.
     fn problems(&self, status: &wire::GetDeploymentResponse) -> Vec<String> {
         let info = status.deployment.clone().unwrap_or_default();
-        let (spec, mut problems) = (info.spec.unwrap_or_default(), Vec::new());
+        let spec = info.spec.unwrap_or_default();
+        let mut problems = Vec::new();
         let is_halted = ["paused", "stopped"].contains(&info.state.as_str()) && !info.reason.is_empty();
         for machine in self.machines.iter().map(RefCell::borrow) {
             problems.extend(machine.check_held());
@@ -155,8 +156,8 @@ impl Fleet {
                     .iter()
                     .map(|problem| format!("{problem}; on {id}")),
             );
-            let listed = status.nodes.iter().find(|it| it.device_id == id);
-            let (state, cause) = listed.map_or(("not listed", ""), |it| (&it.state, &it.cause));
+            let listed = status.nodes.iter().find(|node| node.device_id == id);
+            let (state, cause) = listed.map_or(("not listed", ""), |node| (&node.state, &node.cause));
             let is_explained = match state {
                 "current" => machine.has(&spec, self),
                 "stuck" | "conflict" => !cause.is_empty(),
@@ -176,7 +177,9 @@ impl Fleet {
 
 /// Waits until the machines agree with the status, and returns whether the deployment is then complete.
 async fn settle(fleet: &Fleet, resumes: bool) -> bool {
-    let (cluster, end, mut agreed) = (&fleet.cluster, platform::now() + SETTLE, 0);
+    let cluster = &fleet.cluster;
+    let end = platform::now() + SETTLE;
+    let mut agreed = 0;
     loop {
         sleep(1_000).await;
         let Some(status) = operators::status(fleet).await else {
@@ -188,7 +191,7 @@ async fn settle(fleet: &Fleet, resumes: bool) -> bool {
         // A job or a finding may be on its way, so one agreement is not enough.
         agreed = if problems.is_empty() { agreed + 1 } else { 0 };
         if platform::now() > end && agreed == 0 {
-            problems.into_iter().for_each(|it| cluster.problem(it));
+            problems.into_iter().for_each(|problem| cluster.problem(problem));
             return false;
         } else if resumes && state == "paused" && platform::now() < end {
             agreed = 0;
@@ -215,7 +218,7 @@ fn check_restore(cluster: &Cluster, state: &MemRead) -> Option<String> {
         Err(reject) => return Some(format!("deployment.restore-pauses: the restore fails: {reject}")),
     }
     let mut open = rollouts::open(&restored).into_iter();
-    let running = open.find(|it| it.state() <= rollouts::State::Running)?;
+    let running = open.find(|rollout| rollout.state() <= rollouts::State::Running)?;
     Some(format!(
         "deployment.restore-pauses: {} goes on after a restore",
         running.name

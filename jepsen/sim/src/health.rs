@@ -43,11 +43,11 @@ fn toggle(silenced: &mut BTreeSet<String>, check: String) -> Command {
 fn stored(view: &dyn Read, id: Id) -> (bool, BTreeSet<String>) {
     let fails = nodes::reported_facts(view, id)
         .checks()
-        .any(|it| it.1 != Health::Ok);
+        .any(|(_, state, _)| state != Health::Ok);
     let silences = health::silences(view, 0).into_iter();
     (
         health::unhealthy(view, None, usize::MAX).contains(&id) == fails,
-        silences.map(|it| it.scope.check).collect(),
+        silences.map(|silence| silence.scope.check).collect(),
     )
 }
 
@@ -63,7 +63,8 @@ fn is_current(view: &dyn Read, id: Id) -> bool {
 
 /// Runs until the faults end. Returns `None` if it stopped earlier, because a command was refused or got no response.
 pub(crate) async fn client(cluster: Rc<Cluster>) -> Option<()> {
-    let (device_id, mut silenced) = (commands::fresh(), BTreeSet::new());
+    let device_id = commands::fresh();
+    let mut silenced = BTreeSet::new();
     let node = commands::node(device_id, 0);
     let register = commands::write(node.clone(), device_id, 0);
     for envelope in commands::pair(device_id, None).into_iter().chain([register]) {

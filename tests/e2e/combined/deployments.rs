@@ -35,7 +35,7 @@ impl Site {
 
     #[track_caller]
     pub(crate) fn shows(&self, name: &str, text: &str) {
-        self.repeat(format!("node invoke {name} app.show"), |it| it.has(text));
+        self.repeat(format!("node invoke {name} app.show"), |output| output.has(text));
     }
 
     /// The rollouts that have started a job on the node.
@@ -131,7 +131,9 @@ fn drift_is_repaired_a_few_times_and_then_the_node_is_stuck() {
     let site = Site::with_app(1, &["1"]);
     site.ok("deployment set app --bundle app@1 --all");
     site.sh("sed -i s/v/edited/ n1/bundles/app/1_1/show").ok();
-    site.repeat("journal --action deployment.node_queued", |it| it.has("n1"));
+    site.repeat("journal --action deployment.node_queued", |output| {
+        output.has("n1")
+    });
     site.shows("n1", "v1 {");
     let remove = || {
         site.ok("deployment wait app");
@@ -141,9 +143,9 @@ fn drift_is_repaired_a_few_times_and_then_the_node_is_stuck() {
     (0..3).for_each(|_| remove());
     site.run("deployment wait app")
         .exits(12, "n1*stuck*after 4 tries");
-    site.repeat("cluster status", |it| it.has("E2931*app (on 1 node)"));
+    site.repeat("cluster status", |output| output.has("E2931*app (on 1 node)"));
     site.run("deployment retry app").exits(0, "1 of 1 current");
-    site.repeat("cluster status", |it| !it.has("E2931"));
+    site.repeat("cluster status", |output| !output.has("E2931"));
 }
 
 #[test]
@@ -153,7 +155,9 @@ fn two_deployments_of_a_bundle_conflict_until_one_gives_way() {
     site.ok("node label n2 ring=new");
     site.run("deployment set new --bundle app@2 -l ring=new --yes")
         .exits(12, "n2*conflict*1*the deployment app");
-    site.repeat("deployment ls", |it| it.has("app*app@1*complete*1*0*0*1*0"));
+    site.repeat("deployment ls", |output| {
+        output.has("app*app@1*complete*1*0*0*1*0")
+    });
     site.run("deployment set app -l '!ring' --strict")
         .exits(0, "1 node will leave the deployment*n2");
     site.run("deployment wait new").exits(0, "1 of 1 current");
@@ -187,8 +191,8 @@ fn revision_stops_with_its_author_and_waits_for_its_approver() {
     site.ok("--context bob deployment set app --set greeting=ahoy --yes --no-wait");
     site.run("--context bob deployment resume app --yes --timeout 1s")
         .exits(13, "awaiting_approval");
-    let id = site.until("rollout get app-r3", |it| {
-        it["rollout"]["state"] == "awaiting_approval"
+    let id = site.until("rollout get app-r3", |response| {
+        response["rollout"]["state"] == "awaiting_approval"
     })["rollout"]["approval_id"]
         .clone();
     site.run(format!("approval describe {id}"))
@@ -212,7 +216,7 @@ fn restore_downgrades_nothing_until_a_resume() {
         .exits(0, "deployments are paused (app)");
     site.sh("cp -r r1/blobs new/ || true; rm -rf r1; mv new r1").ok();
     site.lab.start_replica(1);
-    site.repeat("deployment describe app", |it| it.has("n1*behind*2"));
+    site.repeat("deployment describe app", |output| output.has("n1*behind*2"));
     site.run("deployment wait app").exits(7, "paused");
     site.shows("n1", "v2");
     site.run("deployment resume app")
@@ -242,7 +246,7 @@ fn only_an_admin_gives_a_machine_the_label_of_a_secret() {
         "thief",
         "palyra node run --data-dir thief --name thief --ticket-file early.key",
     );
-    site.repeat("pairing ls", |it| it.has("thief"));
+    site.repeat("pairing ls", |output| output.has("thief"));
     site.run("--context ann pairing approve thief --yes")
         .exits(3, "E2927");
     site.run("--context ann node rename n2 n3").exits(3, "E2932");
@@ -270,7 +274,9 @@ fn revision_that_nobody_approved_neither_blocks_nor_resumes_that_of_another_pers
     site.ok("deployment set app --bundle app@1 --all");
     site.ok("approval policy set --rollouts-above 0");
     site.ok("--context ann deployment set rival --bundle app@2 --all --yes --no-wait");
-    site.repeat("deployment describe rival", |it| it.has("awaiting_approval"));
+    site.repeat("deployment describe rival", |output| {
+        output.has("awaiting_approval")
+    });
     site.run("deployment wait app").exits(0, "1 of 1 current");
     site.ok("deployment pause app");
     site.add("n2");
@@ -288,8 +294,8 @@ fn revision_that_fails_wherever_it_changes_something_never_completes() {
     site.run("deployment set app --set greeting=bad")
         .exits(7, "deployment retry app");
     site.run("deployment resume app").exits(12, "n1*stuck");
-    site.repeat("deployment describe app", |it| {
-        it.has("no node that it changes has succeeded")
+    site.repeat("deployment describe app", |output| {
+        output.has("no node that it changes has succeeded")
     });
     site.ok("deployment set app --set greeting=worse --no-wait");
     site.ok("deployment pause app");
@@ -328,8 +334,8 @@ fn destroyed_secret_is_named_as_the_cause_of_a_stuck_node() {
     site.ok("deployment set app --bundle app@1 --all --no-wait");
     site.ok("secret destroy db --version 1 --yes");
     site.switch_on("n1");
-    site.repeat("deployment describe app", |it| {
-        it.has("version 1 of the secret db is destroyed")
+    site.repeat("deployment describe app", |output| {
+        output.has("version 1 of the secret db is destroyed")
     });
 }
 
@@ -353,7 +359,7 @@ fn changes_to_a_secret_first_name_the_node_that_may_hold_it() {
     site.await_job_on("n1");
     site.sh(format!("kill -STOP {agent}")).ok();
     site.ok("deployment set app --bundle app@1 --all --no-wait");
-    site.repeat("secret describe db", |it| it.has("n1*maybe*active"));
+    site.repeat("secret describe db", |output| output.has("n1*maybe*active"));
     site.run("journal --action secret.delivered -o jsonl")
         .exits(0, "db*n1");
     site.ok("deployment rm app --yes");
@@ -413,8 +419,9 @@ fn schedule_does_not_fight_a_deployment() {
         site.ok(format!("schedule create {name} --every 10s {nodes} {job} --yes"));
     }
     for name in ["one", "all"] {
-        site.repeat(format!("schedule describe {name}"), |it| {
-            it.has("problem*the deployment app keeps app on n1") && it.has("a deployment keeps its bundle")
+        site.repeat(format!("schedule describe {name}"), |output| {
+            output.has("problem*the deployment app keeps app on n1")
+                && output.has("a deployment keeps its bundle")
         });
     }
     site.shows("n1", "v1");

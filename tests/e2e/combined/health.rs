@@ -26,7 +26,8 @@ fn console(site: &Site, script: &str) -> Outcome {
 
 #[test]
 fn change_of_a_check_is_reported_unless_it_is_silenced() {
-    let (site, hook) = (Site::new(2), Hook::start());
+    let site = Site::new(2);
+    let hook = Hook::start();
     hook.subscribe(&site, "ops", "");
     site.run("node silence TILL --node n2 --for 1h")
         .exits(0, "no selected node has the check till");
@@ -98,11 +99,12 @@ fn steady_checks_write_nothing_even_across_a_restart() {
             .matches("check.")
             .count()
     };
-    let (before, shown) = (reports(&site), site.ok("node health"));
+    let before = reports(&site);
+    let shown = site.ok("node health");
     site.switch_off("n1");
     site.run("node health n1").exits(0, "critical,stale");
-    site.repeat("node health --check other", |it| {
-        it.has("offline and report nothing: 1")
+    site.repeat("node health --check other", |output| {
+        output.has("offline and report nothing: 1")
     });
     site.sh(": >n1/checked").ok();
     site.switch_on("n1");
@@ -120,7 +122,8 @@ fn steady_checks_write_nothing_even_across_a_restart() {
 
 #[test]
 fn offline_node_neither_fails_a_schedule_nor_hides_another_nodes_failure() {
-    let (mut site, hook) = (Site::new(2), Hook::start());
+    let mut site = Site::new(2);
+    let hook = Hook::start();
     hook.subscribe(&site, "ops", "");
     site.switch_off("n2");
     site.ok("schedule create disk --every 10s --all --capability mark");
@@ -145,6 +148,6 @@ fn offline_node_neither_fails_a_schedule_nor_hides_another_nodes_failure() {
     assert!(
         hook.events()
             .iter()
-            .all(|it| it["type"] != "node.unhealthy" || !it.to_string().contains("n2"))
+            .all(|event| event["type"] != "node.unhealthy" || !event.to_string().contains("n2"))
     );
 }

@@ -201,7 +201,9 @@ fn schedule_does_not_downgrade_its_node_and_the_api_warns_of_a_downgrade() {
     site.await_selection("bundle.app=2", "n1");
     site.run("schedule get s").exits(0, "problem*has version 2");
     site.run("schedule run s");
-    site.repeat("schedule get s", |it| it.has("its node has a newer version"));
+    site.repeat("schedule get s", |output| {
+        output.has("its node has a newer version")
+    });
 
     let token = site.ok("token create t --role admin -o name");
     let spec = format!(r#"{{"capability":"bundle.install","input":{input},"selector":"stie!=brno"}}"#);

@@ -36,7 +36,7 @@ fn parameters_are_enforced_on_every_path_and_results_form_a_table() {
         table
             .lines()
             .nth(1)
-            .is_some_and(|it| it.starts_with("n2,") && it.contains("'=a")),
+            .is_some_and(|line| line.starts_with("n2,") && line.contains("'=a")),
         "{table}"
     );
     site.ok("schedule create s --cron @yearly --node n1 --capability show --set word=later --set n:=1");
@@ -50,8 +50,8 @@ fn parameters_are_enforced_on_every_path_and_results_form_a_table() {
             "[[capability]]\nname = 'load'\nprogram = '/bin/cat'\nargs = ['app']\neffect = 'once'\n",
         );
     }
-    site.repeat("node invoke --all load --sort result | xargs", |it| {
-        it.has("n2*0.25*n1*0.5")
+    site.repeat("node invoke --all load --sort result | xargs", |output| {
+        output.has("n2*0.25*n1*0.5")
     });
 }
 

@@ -1,4 +1,4 @@
-//! Whoever sets work in motion is judged, and the journal says who ran what on which machine.
+//! The rights of the operator who starts work are checked, and the journal says who ran what on which machine.
 
 use super::Site;
 

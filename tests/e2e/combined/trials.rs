@@ -46,7 +46,7 @@ fn bad_versions_stop_at_the_first_wave_and_leave_the_way_back_open() {
     let site = Site::new(2);
     ["1", "2", "3", "4", "5"]
         .into_iter()
-        .for_each(|it| site.push_with_trial(it));
+        .for_each(|version| site.push_with_trial(version));
     site.sh("echo 5 >n1/broken").ok();
     site.run("bundle install app@5 --node n1 --yes").exits(
         12,
@@ -72,7 +72,7 @@ fn trial_ends_without_the_cluster_and_after_a_restart_or_a_cancellation() {
     let mut site = Site::new(1);
     ["1", "2", "3", "4"]
         .into_iter()
-        .for_each(|it| site.push_with_trial(it));
+        .for_each(|version| site.push_with_trial(version));
     site.ok("bundle install app@1 --all --yes");
 
     site.run("bundle install app@2 --all --timeout 1s --yes")
@@ -82,9 +82,9 @@ fn trial_ends_without_the_cluster_and_after_a_restart_or_a_cancellation() {
     site.await_selection("bundle.app=1", "n1");
     site.lab.kill(1);
     site.sh("echo 2 >n1/broken; rm n1/hold").ok();
-    site.repeat("node bundles --data-dir n1", |it| it.has("app*1*offered"));
+    site.repeat("node bundles --data-dir n1", |output| output.has("app*1*offered"));
     site.lab.start_replica(1);
-    site.repeat("rollout results v2", |it| it.has("version 1 runs again"));
+    site.repeat("rollout results v2", |output| output.has("version 1 runs again"));
 
     site.sh("rm n1/broken").ok();
     site.hold_trial("3");
@@ -98,5 +98,5 @@ fn trial_ends_without_the_cluster_and_after_a_restart_or_a_cancellation() {
 
     site.hold_trial("4");
     site.ok("rollout cancel v4");
-    site.repeat("node bundles --data-dir n1", |it| it.has("app*3*offered"));
+    site.repeat("node bundles --data-dir n1", |output| output.has("app*3*offered"));
 }

@@ -47,11 +47,11 @@ address = 9
 type Objects = BTreeMap<&'static str, String>;
 
 /// The id of a record, or of the first one inside it.
-fn first_id(it: &Value) -> Option<String> {
-    match it {
+fn first_id(value: &Value) -> Option<String> {
+    match value {
         Value::Array(all) => all.iter().find_map(first_id),
         Value::Object(all) => {
-            (it["id"].as_str().map(str::to_owned)).or_else(|| all.values().find_map(first_id))
+            (value["id"].as_str().map(str::to_owned)).or_else(|| all.values().find_map(first_id))
         }
         _ => None,
     }
@@ -76,7 +76,7 @@ fn enrol(lab: &mut Lab, word: &str) {
     }
     lab.ok(format!("node label {word}-1 site={word} {word}=yes"));
     lab.stop(&format!("{word}-2"));
-    lab.until(own("node describe WORD-2"), |it| it["status"] != "online");
+    lab.until(own("node describe WORD-2"), |node| node["status"] != "online");
 }
 
 /// Gives a team an operator and one of everything, and names each after the team.
@@ -105,12 +105,13 @@ fn populate(lab: &mut Lab, author: &Author, word: &str) -> (Objects, std::net::T
     ] {
         lab.ok(own(line));
     }
-    lab.until(own("rollout describe WORD"), |it| {
-        it["rollout"]["targets"]["failed"] == 1
+    lab.until(own("rollout describe WORD"), |response| {
+        response["rollout"]["targets"]["failed"] == 1
     });
-    let id = |line: &str| first_id(&lab.until(own(line), |it| first_id(it).is_some())).unwrap();
+    let id = |line: &str| first_id(&lab.until(own(line), |response| first_id(response).is_some())).unwrap();
     let token = lab.ok(own("token create --name WORD -o name"));
-    let (caller, session) = (Caller::new(lab, token), lab.json(own("session create")));
+    let caller = Caller::new(lab, token);
+    let session = lab.json(own("session create"));
     // A session that nobody has opened expires after a minute.
     caller.sign_in(session["secret"].as_str().unwrap());
     let bundle = caller.curl(&format!("/v1/bundles/{word}/1"), &[]).1;
@@ -154,8 +155,8 @@ impl Caller<'_> {
         let mut caller = Caller { lab, token, routes };
         let document: Value = caller.curl("/openapi.json", &[]).1.parse().unwrap();
         for (path, methods) in document["paths"].as_object().unwrap() {
-            for (method, it) in methods.as_object().unwrap() {
-                let operation = it["operationId"].as_str().unwrap().to_owned();
+            for (method, definition) in methods.as_object().unwrap() {
+                let operation = definition["operationId"].as_str().unwrap().to_owned();
                 caller
                     .routes
                     .insert(operation, (method.to_uppercase(), path.clone()));
@@ -213,7 +214,7 @@ impl Caller<'_> {
             status,
             all.replace("date:", "")
                 .lines()
-                .filter(|it| !it.ends_with("GMT"))
+                .filter(|line| !line.ends_with("GMT"))
                 .collect(),
         )
     }
@@ -221,7 +222,8 @@ impl Caller<'_> {
     fn call(&self, call: &Call, request: &str) -> (u16, String) {
         if let Some(text) = request.strip_prefix("grpc:") {
             return self.grpc(&call.path, text);
-        } else if let Some((tool, input)) = request.strip_prefix("mcp:").and_then(|it| it.split_once(' ')) {
+        } else if let Some((tool, input)) = request.strip_prefix("mcp:").and_then(|rest| rest.split_once(' '))
+        {
             let params = json!({"name": tool, "arguments": input.parse::<Value>().unwrap()});
             let message = json!({"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params});
             let (status, body) = self.curl("/mcp", &["--json", &message.to_string()]);
@@ -239,7 +241,7 @@ impl Caller<'_> {
             return self.curl(&path, &["--json", request]);
         }
         let mut query = Vec::new();
-        for (name, value) in request.split('&').filter_map(|it| it.split_once('=')) {
+        for (name, value) in request.split('&').filter_map(|pair| pair.split_once('=')) {
             match path.contains(&format!("{{{name}}}")) {
                 true => path = path.replace(&format!("{{{name}}}"), value),
                 false => query.push(format!("{name}={value}")),
@@ -259,9 +261,10 @@ struct Call {
 }
 
 fn calls() -> Vec<Call> {
-    let (mut service, mut all) = ("", Vec::new());
+    let mut service = "";
+    let mut all = Vec::new();
     let rows = include_str!("../../../crates/proto/calls.txt").lines();
-    for row in rows.filter(|it| !it.is_empty() && !it.starts_with('#')) {
+    for row in rows.filter(|row| !row.is_empty() && !row.starts_with('#')) {
         let name = row.split_whitespace().next().unwrap();
         if !row.starts_with(' ') {
             service = name;
@@ -305,27 +308,29 @@ fn without_echo(response: &str, request: &str, objects: &Objects) -> String {
 
 /// Leaves out what differs between any two responses: times, log indexes and new ids.
 fn gist(response: &str) -> Vec<&str> {
-    let words = response.split(|it: char| !it.is_alphanumeric() && !"<>".contains(it));
-    Vec::from_iter(words.filter(|it| !it.is_empty() && !it.starts_with(|it: char| it.is_ascii_digit())))
+    let words = response.split(|c: char| !c.is_alphanumeric() && !"<>".contains(c));
+    Vec::from_iter(words.filter(|word| !word.is_empty() && !word.starts_with(|c: char| c.is_ascii_digit())))
 }
 
 /// Follows every link of the console from its first page. Returns the address, status and text of each page.
 fn pages(caller: &Caller<'_>) -> Vec<(String, u16, String)> {
     caller.sign_in(&caller.lab.ok("--context aster session create -o name"));
-    let (mut next, mut seen, mut all) = (vec!["/console/".to_owned()], BTreeSet::new(), Vec::new());
+    let mut next = vec!["/console/".to_owned()];
+    let mut seen = BTreeSet::new();
+    let mut all = Vec::new();
     while let Some(address) = next.pop() {
         let (status, page) = caller.curl(&address, &[]);
         let links = page
             .split("href=\"")
             .skip(1)
-            .filter_map(|it| it.split('"').next());
+            .filter_map(|rest| rest.split('"').next());
         for link in links
-            .filter(|it| it.starts_with("/console"))
-            .map(|it| it.replace("&#38;", "&"))
+            .filter(|link| link.starts_with("/console"))
+            .map(|link| link.replace("&#38;", "&"))
         {
             // Filters combine without end, so each is tried once for a page.
             let (path, query) = link.split_once('?').unwrap_or((&link, ""));
-            let names = query.split('&').map(|it| it.split('=').next().unwrap());
+            let names = query.split('&').map(|pair| pair.split('=').next().unwrap());
             if names.filter(|name| seen.insert(format!("{path}?{name}"))).count() > 0 {
                 next.push(link);
             }
@@ -348,7 +353,7 @@ fn absent(theirs: &Objects) -> Objects {
 /// One of the other team's names and ids that occurs in the text.
 fn leak<'a>(theirs: &'a Objects, text: &str) -> Option<&'a String> {
     let text = text.to_lowercase();
-    theirs.values().find(|it| text.contains(&it.to_lowercase()))
+    theirs.values().find(|name| text.contains(&name.to_lowercase()))
 }
 
 /// Tries what is not in the table of calls: pages, downloads and connections. Returns the faults of the pages.
@@ -356,7 +361,7 @@ fn other_paths(caller: &Caller<'_>, own: &Objects, theirs: &Objects) -> Vec<Stri
     let mut faults = Vec::new();
     let pages = pages(caller);
     assert!(
-        pages.iter().any(|it| it.0.contains(&own["<job>"])),
+        pages.iter().any(|(address, ..)| address.contains(&own["<job>"])),
         "the links were not followed"
     );
     for (address, status, page) in &pages {
@@ -382,14 +387,20 @@ fn other_paths(caller: &Caller<'_>, own: &Objects, theirs: &Objects) -> Vec<Stri
     faults
 }
 
-#[test]
-fn team_neither_sees_nor_changes_anything_of_another() {
-    let (mut lab, author, calls) = (cluster(), Author::new(), calls());
-    // A machine reports its list of trusted keys, so each team's machines have their own.
+/// A machine reports its list of trusted keys, so each team's machines have their own.
+fn write_trusted_keys(lab: &Lab, author: &Author) {
     for word in ["aster", MARKER] {
         let list = lab.path().join(format!("{word}-keys.toml"));
         std::fs::write(list, author.trust(&[word])).unwrap();
     }
+}
+
+#[test]
+fn team_neither_sees_nor_changes_anything_of_another() {
+    let mut lab = cluster();
+    let author = Author::new();
+    let calls = calls();
+    write_trusted_keys(&lab, &author);
     lab.ok(format!("pairing ticket --name {MARKER} --file ticket"));
     lab.ok("approval policy set --connections guarded");
     let (own, _shell) = populate(&mut lab, &author, "aster");
@@ -408,14 +419,15 @@ fn team_neither_sees_nor_changes_anything_of_another() {
             "--context {MARKER} journal --last 1000 -o jsonl | grep -v 'node\\.'"
         ))
     };
-    let (before, mut faults) = (their_journal(), Vec::new());
+    let before = their_journal();
+    let mut faults = Vec::new();
     let send = |call: &Call, request: &str, objects: &Objects| {
         let text = fill(&request.replace("<own>", &own["<node>"]), objects);
         let (status, response) = caller.call(call, &text);
         (status, without_echo(&response, request, objects))
     };
 
-    for call in calls.iter().filter(|it| !it.is_open) {
+    for call in calls.iter().filter(|call| !call.is_open) {
         let (status, response) = caller.grpc(&call.path, "");
         if status != 403 || leak(&theirs, &response).is_some() {
             faults.push(format!("{} is not refused: {response}", call.operation));

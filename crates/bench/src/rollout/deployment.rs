@@ -51,7 +51,8 @@ pub(crate) struct Args {
 
 /// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
-    let (nodes, mut report) = (args.nodes, Report::new("deployment"));
+    let nodes = args.nodes;
+    let mut report = Report::new("deployment");
     usage::allow_files(u64::from(nodes))?;
     let cluster = Cluster::temporary(fleet::settings(nodes, Some(args.heartbeat))?).await?;
     push_versions(&cluster, &cluster.dir().join("bundle"), 2 * args.rounds + 1).await?;
@@ -206,7 +207,7 @@ async fn revise(client: &Client, version: u32, nodes: u32) -> Result<()> {
         .deployment
         .unwrap_or_default();
     ensure!(
-        info.state == "complete" && info.nodes.is_some_and(|it| it.current == nodes),
+        info.state == "complete" && info.nodes.is_some_and(|counts| counts.current == nodes),
         "the deployment has not converged: {info:?}"
     );
     Ok(())
@@ -214,7 +215,8 @@ async fn revise(client: &Client, version: u32, nodes: u32) -> Result<()> {
 
 /// Waits until a rollout has succeeded on all nodes.
 async fn succeeded(client: &Client, id: &str, nodes: u32) -> Result<()> {
-    let (deadline, mut known_revision) = (Instant::now() + ROLLOUT_TIMEOUT, 0);
+    let deadline = Instant::now() + ROLLOUT_TIMEOUT;
+    let mut known_revision = 0;
     loop {
         let wait = GetRolloutRequest {
             rollout: id.to_owned(),

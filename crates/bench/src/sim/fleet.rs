@@ -70,13 +70,17 @@ impl Fleet {
             public_addr: String::new(),
         });
         let replicas = serde_json::to_string(&Vec::from_iter(replicas))?;
-        let (count, board) = (identities.len(), Arc::new(Board::new(identities.len())));
+        let count = identities.len();
+        let board = Arc::new(Board::new(identities.len()));
         let (favoured, others) = identities.split_at(kind.favoured);
         let each = others.len().div_ceil(others.len().div_ceil(PER_HOST).max(1));
         let shares = [favoured].into_iter().chain(others.chunks(each.max(1)));
-        let (mut hosts, mut readers, mut device_ids) = (Vec::new(), JoinSet::new(), Vec::new());
+        let mut hosts = Vec::new();
+        let mut readers = JoinSet::new();
+        let mut device_ids = Vec::new();
         for share in shares.filter(|share| !share.is_empty()) {
-            let (first, mut command) = (device_ids.len(), Command::new("nice"));
+            let first = device_ids.len();
+            let mut command = Command::new("nice");
             let niceness = if kind.yields && first >= kind.favoured {
                 "10"
             } else {

@@ -52,7 +52,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         };
         let dir = home.path().join(number.to_string());
         let (status, node) = fleet.node(number, &dir, &Credential::from_json(&line)?)?;
-        let (node, ramp) = (Box::pin(node), Arc::clone(&ramp));
+        let node = Box::pin(node);
+        let ramp = Arc::clone(&ramp);
         runtime.spawn(async move {
             let turn = ramp.acquire_owned().await.ok();
             tokio::select! {
@@ -74,7 +75,7 @@ async fn follow(
     mut turn: Option<OwnedSemaphorePermit>,
 ) {
     let mut epoch = 0;
-    while let Ok(now) = status.wait_for(|it| it.epoch != epoch).await {
+    while let Ok(now) = status.wait_for(|current| current.epoch != epoch).await {
         epoch = now.epoch;
         // The cause starts with the replica's address.
         let cause = now.last_error.split_once(": ").unwrap_or_default().1;

@@ -22,7 +22,8 @@ pub(super) async fn per_node(
     let addresses = cluster.addresses(transport);
     let mut fastest = Duration::MAX;
     for round in 0..3 {
-        let (mut lanes, began) = (JoinSet::new(), Instant::now());
+        let mut lanes = JoinSet::new();
+        let began = Instant::now();
         for (first, address) in addresses.iter().cycle().take(AT_ONCE).cloned().enumerate() {
             let own = Vec::from_iter(nodes.iter().skip(first).step_by(AT_ONCE).cloned());
             lanes.spawn(async move {

@@ -118,10 +118,8 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
         costs.push((*nodes, cpu));
     }
     if let [(small, of_small), .., (large, of_large)] = costs[..] {
-        let (ratio, most) = (
-            of_large / of_small,
-            OF_SMALLER * f64::from(large) / f64::from(small),
-        );
+        let ratio = of_large / of_small;
+        let most = OF_SMALLER * f64::from(large) / f64::from(small);
         let text =
             format!("the storms of {large} take at most {most:.0} times the CPU time of those of {small}");
         report.promise(&text, ratio <= most, format!("{ratio:.1} times"));
@@ -146,10 +144,8 @@ struct Idle {
 
 /// Starts a cluster with its fleet, and measures both while nothing happens.
 async fn prepare(args: &Args, nodes: u32, report: &mut Report) -> Result<(Stage, Idle)> {
-    let (size, dir) = (
-        usize::try_from(nodes)?,
-        args.dir.as_ref().map(|dir| dir.join(nodes.to_string())),
-    );
+    let size = usize::try_from(nodes)?;
+    let dir = args.dir.as_ref().map(|dir| dir.join(nodes.to_string()));
     let cluster = Cluster::start(
         dir.as_deref(),
         Network::loopback()?,
@@ -167,7 +163,8 @@ async fn prepare(args: &Args, nodes: u32, report: &mut Report) -> Result<(Stage,
 
     say(&format!("attaching {nodes} nodes"));
     let replicas = |cluster: &Cluster| Usage::of_all(cluster.pids().into_iter().map(|(_, pid)| pid));
-    let (bare, began) = (replicas(&cluster)?, Instant::now());
+    let bare = replicas(&cluster)?;
+    let began = Instant::now();
     let fleet = Fleet::start(&cluster, &identities, args.conditions.kind(), fleet::ATTACH).await?;
     let attach = began.elapsed();
     drop(identities);
@@ -175,9 +172,12 @@ async fn prepare(args: &Args, nodes: u32, report: &mut Report) -> Result<(Stage,
     let connected = replicas(&cluster)?;
     let floor = floor::per_node(&cluster, &spare, transport).await?;
     let mut probe = Probe::new(&cluster, spare)?;
-    let (before, own, began) = (replicas(&cluster)?, fleet.usage()?, Instant::now());
+    let before = replicas(&cluster)?;
+    let own = fleet.usage()?;
+    let began = Instant::now();
     let times = probe.during(&fleet, 0, sleep(IDLE)).await.1;
-    let (after, wall) = (replicas(&cluster)?, began.elapsed());
+    let after = replicas(&cluster)?;
+    let wall = began.elapsed();
     let kib = f64::from(u32::try_from(
         connected.anonymous_kib.saturating_sub(bare.anonymous_kib),
     )?) / f64::from(nodes);
@@ -191,7 +191,7 @@ async fn prepare(args: &Args, nodes: u32, report: &mut Report) -> Result<(Stage,
         "node_cores",
     ];
     let own = fleet.usage()?.percent_since(&own, wall) / 100.0;
-    let cells = [floor.as_secs_f64() * 1e3, attach.as_secs_f64(), kib, cores, own].map(|it| json!(it));
+    let cells = [floor.as_secs_f64() * 1e3, attach.as_secs_f64(), kib, cores, own].map(|cell| json!(cell));
     report.row("idle", &columns, [&[json!(nodes)][..], &cells].concat());
     if nodes >= 10_000 {
         let text = format!("{nodes}: a session takes at most {SESSION_KIB} KiB");
@@ -206,7 +206,8 @@ async fn prepare(args: &Args, nodes: u32, report: &mut Report) -> Result<(Stage,
 
 /// Plays the storms with one fleet. Returns their CPU time in seconds.
 async fn at_size(args: &Args, nodes: u32, keep: Keep, report: &mut Report) -> Result<f64> {
-    let ((mut stage, idle), mut cpu) = (Box::pin(prepare(args, nodes, report)).await?, 0.0);
+    let (mut stage, idle) = Box::pin(prepare(args, nodes, report)).await?;
+    let mut cpu = 0.0;
     for storm in &args.only {
         let outcome = Box::pin(stage.play(*storm)).await?;
         let raw = outcome.cpu.as_secs_f64();
@@ -226,9 +227,10 @@ async fn at_size(args: &Args, nodes: u32, keep: Keep, report: &mut Report) -> Re
     Ok(cpu)
 }
 
-fn judge(name: &str, it: &Outcome, cpu: f64, idle: &Idle, report: &mut Report) {
-    let (took, floor) = (it.recovery.as_secs_f64(), (idle.floor * it.moved).as_secs_f64());
-    let each = |count: u32| f64::from(count) / f64::from(it.moved);
+fn judge(name: &str, outcome: &Outcome, cpu: f64, idle: &Idle, report: &mut Report) {
+    let took = outcome.recovery.as_secs_f64();
+    let floor = (idle.floor * outcome.moved).as_secs_f64();
+    let each = |count: u32| f64::from(count) / f64::from(outcome.moved);
     let columns = [
         "storm",
         "moved",
@@ -244,22 +246,23 @@ fn judge(name: &str, it: &Outcome, cpu: f64, idle: &Idle, report: &mut Report) {
     ];
     let row = vec![
         json!(name),
-        json!(it.moved),
+        json!(outcome.moved),
         json!(took),
         json!(floor),
-        json!(each(it.handshakes)),
-        json!(each(it.deferrals)),
-        json!(it.offline),
+        json!(each(outcome.handshakes)),
+        json!(each(outcome.deferrals)),
+        json!(outcome.offline),
         json!(cpu),
-        json!(it.cpu.as_secs_f64()),
-        json!(it.without_quorum.as_secs_f64()),
-        json!(it.shares),
+        json!(outcome.cpu.as_secs_f64()),
+        json!(outcome.without_quorum.as_secs_f64()),
+        json!(outcome.shares),
     ];
     report.row("storms", &columns, row);
-    it.times.report(name, report);
+    outcome.times.report(name, report);
     let mut promise =
         |text: String, kept, found: String| report.promise(&format!("{name}: {text}"), kept, found);
-    let (ratio, handshakes) = (took / floor, each(it.handshakes));
+    let ratio = took / floor;
+    let handshakes = each(outcome.handshakes);
     promise(
         format!("all are back within {OF_FLOOR} times the floor"),
         ratio <= OF_FLOOR,
@@ -269,10 +272,10 @@ fn judge(name: &str, it: &Outcome, cpu: f64, idle: &Idle, report: &mut Report) {
     promise(text, handshakes <= HANDSHAKES, format!("{handshakes:.2}"));
     promise(
         "no node is marked offline".to_owned(),
-        it.offline == 0,
-        it.offline.to_string(),
+        outcome.offline == 0,
+        outcome.offline.to_string(),
     );
-    let failures = &it.times.failures;
+    let failures = &outcome.times.failures;
     let found = format!(
         "{} failed {}",
         failures.len(),
@@ -283,7 +286,7 @@ fn judge(name: &str, it: &Outcome, cpu: f64, idle: &Idle, report: &mut Report) {
         failures.is_empty(),
         found,
     );
-    let slower = it.times.relative_to(&idle.times);
+    let slower = outcome.times.relative_to(&idle.times);
     let text = format!("their p99 is at most {OF_IDLE} times the idle one");
     promise(text, slower <= OF_IDLE, format!("{slower:.1}"));
 }

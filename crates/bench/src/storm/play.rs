@@ -79,55 +79,61 @@ impl Stage {
 
     pub(super) async fn play(&mut self, storm: Storm) -> Result<Outcome> {
         say(&format!("storm: {storm}"));
-        let (mut it, began) = (Outcome::default(), Instant::now());
-        let (cpu, counts) = (self.cpu()?, self.counts().await?);
+        let mut outcome = Outcome::default();
+        let began = Instant::now();
+        let cpu = self.cpu()?;
+        let counts = self.counts().await?;
         match storm {
             Storm::Rolling => {
                 for id in self.cluster.ids() {
-                    self.stop_one(id, &mut it).await?;
+                    self.stop_one(id, &mut outcome).await?;
                 }
             }
-            Storm::Lost => self.kill_leader(&mut it).await?,
-            Storm::All => self.restart_all(&mut it).await?,
+            Storm::Lost => self.kill_leader(&mut outcome).await?,
+            Storm::All => self.restart_all(&mut outcome).await?,
         }
         let [handshakes, deferrals] = self.counts().await?;
-        it.handshakes = u32::try_from(handshakes - counts[0])?;
-        it.deferrals = u32::try_from(deferrals - counts[1])?;
-        it.cpu = self.cpu()?.saturating_sub(cpu);
-        it.connected = began
+        outcome.handshakes = u32::try_from(handshakes - counts[0])?;
+        outcome.deferrals = u32::try_from(deferrals - counts[1])?;
+        outcome.cpu = self.cpu()?.saturating_sub(cpu);
+        outcome.connected = began
             .elapsed()
-            .saturating_sub(it.absent / u32::try_from(self.fleet.device_ids.len())?);
-        it.offline = self.offline.take()?;
-        it.shares = Vec::from_iter(self.shares().iter().map(|share| format!("{share:.2}"))).join(" ");
-        say(&format!("{} nodes were back after {:.1?}", it.moved, it.recovery));
-        Ok(it)
+            .saturating_sub(outcome.absent / u32::try_from(self.fleet.device_ids.len())?);
+        outcome.offline = self.offline.take()?;
+        outcome.shares = Vec::from_iter(self.shares().iter().map(|share| format!("{share:.2}"))).join(" ");
+        say(&format!(
+            "{} nodes were back after {:.1?}",
+            outcome.moved, outcome.recovery
+        ));
+        Ok(outcome)
     }
 
-    async fn stop_one(&mut self, id: u64, it: &mut Outcome) -> Result<()> {
-        let (struck, began) = (self.strike(&[id], it).await?, Instant::now());
+    async fn stop_one(&mut self, id: u64, outcome: &mut Outcome) -> Result<()> {
+        let struck = self.strike(&[id], outcome).await?;
+        let began = Instant::now();
         let returning = async {
             self.cluster.terminate(id).await?;
             self.fleet.board().rehomed(&struck, began, BACK).await
         };
         let (took, times) = self.probe.during(&self.fleet, id, returning).await;
-        self.recovered(it, &took?, times);
+        self.recovered(outcome, &took?, times);
         self.start(id).await
     }
 
-    async fn kill_leader(&mut self, it: &mut Outcome) -> Result<()> {
+    async fn kill_leader(&mut self, outcome: &mut Outcome) -> Result<()> {
         let leader = self.cluster.settled(BACK).await?.leader_id;
-        let struck = self.strike(&[leader], it).await?;
+        let struck = self.strike(&[leader], outcome).await?;
         let began = self.cluster.kill(leader).await?;
-        self.await_return(&struck, began, leader, it).await?;
+        self.await_return(&struck, began, leader, outcome).await?;
         self.start(leader).await
     }
 
-    async fn restart_all(&mut self, it: &mut Outcome) -> Result<()> {
-        let struck = self.strike(&self.cluster.ids(), it).await?;
+    async fn restart_all(&mut self, outcome: &mut Outcome) -> Result<()> {
+        let struck = self.strike(&self.cluster.ids(), outcome).await?;
         self.cluster.stop_together().await?;
         let began = Instant::now();
         self.cluster.start_together(&self.cluster.ids()).await?;
-        self.await_return(&struck, began, 0, it).await
+        self.await_return(&struck, began, 0, outcome).await
     }
 
     async fn await_return(
@@ -135,7 +141,7 @@ impl Stage {
         struck: &[usize],
         began: Instant,
         away: u64,
-        it: &mut Outcome,
+        outcome: &mut Outcome,
     ) -> Result<()> {
         let client = self.cluster.client()?;
         palyra_testkit::retry(BACK, Duration::from_millis(20), || async {
@@ -144,30 +150,30 @@ impl Stage {
             Ok(())
         })
         .await?;
-        it.without_quorum += began.elapsed();
+        outcome.without_quorum += began.elapsed();
         let returning = self.fleet.board().rehomed(struck, began, BACK);
         let (took, times) = self.probe.during(&self.fleet, away, returning).await;
-        self.recovered(it, &took?, times);
+        self.recovered(outcome, &took?, times);
         Ok(())
     }
 
     /// Returns the nodes of replicas that are about to stop, and keeps those replicas' counters.
-    async fn strike(&mut self, ids: &[u64], it: &mut Outcome) -> Result<Vec<usize>> {
+    async fn strike(&mut self, ids: &[u64], outcome: &mut Outcome) -> Result<Vec<usize>> {
         self.fleet
             .board()
             .await_attached(self.fleet.device_ids.len(), BACK)
             .await?;
         self.earlier = self.counts_with(ids).await?;
         let struck = Vec::from_iter(ids.iter().flat_map(|id| self.fleet.board().at(*id)));
-        it.moved += u32::try_from(struck.len())?;
+        outcome.moved += u32::try_from(struck.len())?;
         Ok(struck)
     }
 
-    fn recovered(&self, it: &mut Outcome, took: &[Duration], times: Times) {
-        it.recovery += took.iter().max().copied().unwrap_or_default();
-        it.absent += took.iter().sum::<Duration>();
-        it.peak = self.shares().into_iter().fold(it.peak, f64::max);
-        it.times.add(times);
+    fn recovered(&self, outcome: &mut Outcome, took: &[Duration], times: Times) {
+        outcome.recovery += took.iter().max().copied().unwrap_or_default();
+        outcome.absent += took.iter().sum::<Duration>();
+        outcome.peak = self.shares().into_iter().fold(outcome.peak, f64::max);
+        outcome.times.add(times);
     }
 
     async fn start(&mut self, id: u64) -> Result<()> {
@@ -178,15 +184,14 @@ impl Stage {
     /// Waits until the cluster reports even sessions.
     pub(super) async fn even_out(&mut self, report: &mut Report) -> Result<()> {
         say("waiting for the sessions to even out");
-        let (client, began, attaches) = (
-            self.cluster.client()?,
-            Instant::now(),
-            self.fleet.board().attaches(),
-        );
+        let client = self.cluster.client()?;
+        let began = Instant::now();
+        let attaches = self.fleet.board().attaches();
         while client.status().await?.session_imbalance > 0 && began.elapsed() < BACK {
             sleep(Duration::from_millis(500)).await;
         }
-        let (nodes, seconds) = (self.fleet.device_ids.len(), began.elapsed().as_secs());
+        let nodes = self.fleet.device_ids.len();
+        let seconds = began.elapsed().as_secs();
         let moves = self.fleet.board().attaches() - attaches;
         let most = if nodes < 10_000 { 180 } else { BACK.as_secs() };
         let found = format!("{seconds} s and {moves} moves to {:.2?}", self.shares());
@@ -200,7 +205,8 @@ impl Stage {
 
     /// Runs a job on every node.
     pub(super) async fn roll_out(&self, report: &mut Report) -> Result<()> {
-        let (nodes, began) = (self.fleet.device_ids.len(), Instant::now());
+        let nodes = self.fleet.device_ids.len();
+        let began = Instant::now();
         let finished = crate::rollout::work::rollout(&self.cluster.client()?).await?;
         let succeeded = finished.info.targets.unwrap_or_default().succeeded;
         let found = format!("{succeeded} in {:.0?}", began.elapsed());

@@ -110,7 +110,8 @@ impl Probe {
                 wait_ms: u32::from(away != 0),
                 ..Default::default()
             };
-            let (client, began) = (self.client()?, Instant::now());
+            let client = self.client()?;
+            let began = Instant::now();
             let answer = client.revoke_device(request).await.context("a revocation")?;
             times.revocations.push(began.elapsed());
             ensure!(
@@ -121,7 +122,8 @@ impl Probe {
         let from = usize::try_from(below(TARGETS as u64))?;
         let is_there = |node: &usize| ![0, away].contains(&fleet.board().replica_of(*node));
         if let Some(node) = (from..TARGETS).chain(0..from).find(is_there) {
-            let (client, began) = (self.client()?, Instant::now());
+            let client = self.client()?;
+            let began = Instant::now();
             let job = single_job(&client, &fleet.device_ids[node])
                 .await
                 .context("a job")?;

@@ -11,12 +11,15 @@ use crate::evidence::{Row, Rows, violation};
 const WATCHED_MS: u64 = 30_000;
 
 pub(super) fn missing(all: &[Rollout<'_>], journal: &Rows) -> Check {
-    let (mut found, mut losses) = (Vec::new(), 0);
-    for it in all {
-        let (mut offline, mut missing) = (BTreeSet::new(), BTreeSet::new());
+    let mut found = Vec::new();
+    let mut losses = 0;
+    for rollout in all {
+        let mut offline = BTreeSet::new();
+        let mut missing = BTreeSet::new();
         let mut ended = BTreeMap::<&str, u64>::new();
         for row in &journal.rows {
-            let (node, is_own) = (row.subject.as_str(), row.detail("name") == it.name);
+            let node = row.subject.as_str();
+            let is_own = row.detail("name") == rollout.name;
             match row.action.as_str() {
                 "node.attached" => _ = (offline.remove(node), missing.remove(node)),
                 "node.detached" => {
@@ -34,15 +37,19 @@ pub(super) fn missing(all: &[Rollout<'_>], journal: &Rows) -> Check {
                 "rollout.retried" if is_own => ended.clear(),
                 "rollout.targets" if is_own && row.detail("state") == "running" => {
                     let is_full = |(site, limit): &(Option<&str>, usize)| {
-                        devices(row).any(|device| it.is_at(*site, device))
-                            && missing.iter().filter(|device| it.is_at(*site, device)).count() >= *limit
+                        devices(row).any(|device| rollout.is_at(*site, device))
+                            && missing
+                                .iter()
+                                .filter(|device| rollout.is_at(*site, device))
+                                .count()
+                                >= *limit
                     };
-                    if it.limits().into_iter().any(|limit| is_full(&limit)) {
+                    if rollout.limits().into_iter().any(|limit| is_full(&limit)) {
                         let what = format!(
                             "{} started a target at {} while {missing:?} were missing",
-                            it.name, row.index
+                            rollout.name, row.index
                         );
-                        found.push(violation(what, &[&it.start]));
+                        found.push(violation(what, &[&rollout.start]));
                     }
                 }
                 "rollout.targets"
@@ -68,14 +75,18 @@ fn devices(row: &Row) -> impl Iterator<Item = &str> {
 
 pub(super) fn order(all: &[Rollout<'_>], journal: &Rows) -> Check {
     let started = journal.of_action("rollout.started");
-    let ordered =
-        Vec::from_iter(started.filter_map(|row| all.iter().find(|it| it.name == row.detail("name"))));
-    let (mut found, mut pairs) = (Vec::new(), 0);
+    let ordered = Vec::from_iter(
+        started.filter_map(|row| all.iter().find(|rollout| rollout.name == row.detail("name"))),
+    );
+    let mut found = Vec::new();
+    let mut pairs = 0;
     for (at, newer) in ordered.iter().enumerate() {
         let older = ordered[..at]
             .iter()
-            .filter(|it| it.spec.capability == newer.spec.capability);
-        for (older, device) in older.flat_map(|it| it.spec.sites.keys().map(move |device| (it, device))) {
+            .filter(|rollout| rollout.spec.capability == newer.spec.capability);
+        for (older, device) in
+            older.flat_map(|rollout| rollout.spec.sites.keys().map(move |device| (rollout, device)))
+        {
             let Some(first) = newer
                 .jobs_on(device)
                 .into_iter()

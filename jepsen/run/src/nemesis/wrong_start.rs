@@ -137,9 +137,11 @@ impl Fault for Started {
 /// Starts the stopped cluster, sets log time back, and tests the result.
 async fn repair(cluster: &Cluster, number: u64) -> Result<String> {
     let members = cluster.replicas();
-    let mut prepared = 0;
+    let mut prepared: usize = 0;
     for was_prepared in join_all(members.iter().map(|id| start(cluster, *id))).await {
-        prepared += usize::from(was_prepared?);
+        if was_prepared? {
+            prepared += 1;
+        }
     }
     let first = *members.first().context("the cluster has no members")?;
     retry(STEP, BACKOFF, || reset_time(cluster, first)).await?;

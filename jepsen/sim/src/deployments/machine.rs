@@ -127,8 +127,11 @@ impl Machine {
             return false;
         };
         let mut settings = spec.settings.clone();
-        let own = spec.overrides.iter().filter(|it| it.labels["site"] == self.site);
-        settings.extend(own.flat_map(|it| it.settings.clone()));
+        let own = spec
+            .overrides
+            .iter()
+            .filter(|layer| layer.labels["site"] == self.site);
+        settings.extend(own.flat_map(|layer| layer.settings.clone()));
         let secrets = fleet.secrets.borrow();
         let secret = secrets
             .get(self.site)
@@ -160,9 +163,10 @@ impl Machine {
         let id = self.id.to_string();
         let own = rows
             .iter()
-            .filter(|it| it.action == "node.labelled" && it.subject == id);
-        let moves =
-            Vec::from_iter(own.filter_map(|it| Some((it.index, it.detail("labels").split_once("site=")?.1))));
+            .filter(|row| row.action == "node.labelled" && row.subject == id);
+        let moves = Vec::from_iter(
+            own.filter_map(|row| Some((row.index, row.detail("labels").split_once("site=")?.1))),
+        );
         let (value, from, to) = self.given.iter().find(|(value, from, to)| {
             let first = moves.iter().rposition(|(index, _)| index <= from).unwrap_or(0);
             !moves[first..]
@@ -305,14 +309,16 @@ impl Machine {
 
 /// Runs a machine, one session after another, until the simulation ends.
 pub(super) async fn run(fleet: Rc<Fleet>, number: usize) {
-    let (cluster, machine) = (&fleet.cluster, &fleet.machines[number]);
+    let cluster = &fleet.cluster;
+    let machine = &fleet.machines[number];
     let reporter = tokio::task::spawn_local(report(fleet.clone(), number));
     let host = tokio::task::spawn_local(run_host(fleet.clone(), number));
     let id = machine.borrow().id;
     while cluster.phase.get() != Phase::Over {
         let open = |(id, job): (&Id, &Job)| job.due_at.map(|_| (*id, job.attempt));
         let held = Vec::from_iter(machine.borrow().jobs.iter().filter_map(open));
-        let (at, peer) = (cluster.any_member(), commands::node_peer(&cluster.papers, id, 0));
+        let at = cluster.any_member();
+        let peer = commands::node_peer(&cluster.papers, id, 0);
         let index = cluster.look(at, |view| view.index()).await.unwrap_or(0);
         let mut away_ms = 0;
         if let Some(line) = Line::open(cluster, at, peer, id, &held).await {
@@ -336,16 +342,16 @@ async fn run_host(fleet: Rc<Fleet>, number: usize) {
 
 /// Reports the machine's facts whenever they differ from those that its session's replica has accepted.
 async fn report(fleet: Rc<Fleet>, number: usize) {
-    let (cluster, machine) = (&fleet.cluster, &fleet.machines[number]);
+    let cluster = &fleet.cluster;
+    let machine = &fleet.machines[number];
     loop {
         sleep(TICK_MS).await;
-        let (facts, session) = (machine.borrow().facts(), machine.borrow().session.clone());
+        let facts = machine.borrow().facts();
+        let session = machine.borrow().session.clone();
         let Some((at, mut stored)) = session else { continue };
         if stored.as_ref() != Some(&facts) {
-            let (peer, sent) = (
-                commands::node_peer(&cluster.papers, machine.borrow().id, 0),
-                facts.clone(),
-            );
+            let peer = commands::node_peer(&cluster.papers, machine.borrow().id, 0);
+            let sent = facts.clone();
             let call = cluster.call(at, |control| async move {
                 control.report_facts(&control.admit_node(&peer)?, sent).await
             });
@@ -363,8 +369,10 @@ async fn report(fleet: Rc<Fleet>, number: usize) {
 ///
 /// The replica had applied `floor` before it sent the next message. Each answered heartbeat raises that index.
 async fn session(fleet: &Fleet, number: usize, mut line: Line, mut floor: u64) -> Result<u64, Broken> {
-    let (cluster, machine) = (&fleet.cluster, &fleet.machines[number]);
-    let (mut indexes, mut beats_at) = (vec![floor], platform::now());
+    let cluster = &fleet.cluster;
+    let machine = &fleet.machines[number];
+    let mut indexes = vec![floor];
+    let mut beats_at = platform::now();
     let agent_starts = machine.borrow().host.agent_starts;
     while cluster.phase.get() != Phase::Over && machine.borrow().host.agent_starts == agent_starts {
         match line.hear(Duration::from_millis(TICK_MS)).await? {
@@ -375,7 +383,7 @@ async fn session(fleet: &Fleet, number: usize, mut line: Line, mut floor: u64) -
                 machine
                     .jobs
                     .entry(answer.dispatch_id)
-                    .and_modify(|it| it.due_at = None);
+                    .and_modify(|job| job.due_at = None);
             }
             Some(Outbound::Cancel {
                 dispatch_id, confirm, ..
@@ -412,9 +420,10 @@ async fn session(fleet: &Fleet, number: usize, mut line: Line, mut floor: u64) -
 }
 
 async fn assigned(fleet: &Fleet, number: usize, job: &Assignment, (at, floor): (u64, u64)) {
-    let (cluster, id) = (&fleet.cluster, job.dispatch_id);
+    let cluster = &fleet.cluster;
+    let id = job.dispatch_id;
     let found = cluster.look(at, move |view| {
-        let rollout = dispatch::dispatch(view, id).and_then(|it| it.rollout);
+        let rollout = dispatch::dispatch(view, id).and_then(|stored| stored.rollout);
         (view.index(), rollout.map(|of| of.rollout_id))
     });
     let (ceiling, rollout) = found.await.unwrap_or((u64::MAX, None));
@@ -424,13 +433,17 @@ async fn assigned(fleet: &Fleet, number: usize, job: &Assignment, (at, floor): (
         return;
     };
     let mut machine = fleet.machines[number].borrow_mut();
-    machine
-        .given
-        .extend(delivery.values.values().map(|it| (it.clone(), floor, ceiling)));
+    machine.given.extend(
+        delivery
+            .values
+            .values()
+            .map(|value| (value.clone(), floor, ceiling)),
+    );
     if machine.begin(id, job.attempt).is_none() {
         return;
     }
-    let (device, config) = (machine.id, delivery.config.digest());
+    let device = machine.id;
+    let config = delivery.config.digest();
     if let Some(rollout) = rollout.filter(|_| fleet.resets.get() == 0) {
         let tries = machine.tries.entry((rollout, config.clone())).or_default();
         *tries += 1;

@@ -43,8 +43,10 @@ where
     F: Future<Output = Result<T, Error>> + Send + 'static,
 {
     for _ in 0..200 {
-        let (at, invoked) = (cluster.any_member(), cluster.history.borrow_mut().tick());
-        let (peer, call) = (commands::operator_peer(&cluster.papers), call.clone());
+        let at = cluster.any_member();
+        let invoked = cluster.history.borrow_mut().tick();
+        let peer = commands::operator_peer(&cluster.papers);
+        let call = call.clone();
         let answer = cluster.call(at, |control| async move {
             let caller = control.admit_operator(&peer, permissions::CONFIGURE)?;
             call(control, caller).await
@@ -57,7 +59,8 @@ where
             }
             _ => (Outcome::Unknown, None),
         };
-        let (deed, request) = (Deed::Plain(what), palyra_state::Id::ZERO);
+        let deed = Deed::Plain(what);
+        let request = palyra_state::Id::ZERO;
         cluster.record(at, Asked::Command { deed, request }, outcome.clone(), invoked);
         if outcome != Outcome::Unknown {
             return output.inspect(|_| cluster.world.reach(&format!("deployment-{what}")));
@@ -69,11 +72,14 @@ where
 
 /// Raises the feature level, pushes the versions, registers and labels the machines, and sets the secrets.
 pub(super) async fn prepare(fleet: &Fleet) {
-    let (cluster, level) = (&fleet.cluster, limits::FEATURE_LEVEL);
+    let cluster = &fleet.cluster;
+    let level = limits::FEATURE_LEVEL;
     let mut all = Vec::from_iter(cluster.members().into_iter().map(commands::announce_level));
     all.push(commands::envelope(Actor::System, RaiseFeatureLevel { level }));
     // The machines fetch nothing, so one blob without bytes serves as every head and archive.
-    let (digest, size, holder) = (Digest::of(b"blob"), 1, Holder::Upload(commands::OPERATOR.into()));
+    let digest = Digest::of(b"blob");
+    let size = 1;
+    let holder = Holder::Upload(commands::OPERATOR.into());
     all.push(commands::envelope(
         commands::operator(),
         CommitBlob { digest, size, holder },
@@ -105,7 +111,7 @@ pub(super) async fn prepare(fleet: &Fleet) {
             },
         ));
     }
-    for device_id in fleet.machines.iter().map(|it| it.borrow().id) {
+    for device_id in fleet.machines.iter().map(|machine| machine.borrow().id) {
         let register = Register {
             device_id,
             platform: "sim/x".into(),
@@ -133,10 +139,13 @@ pub(super) async fn prepare(fleet: &Fleet) {
 
 /// Awaits a request that may give the machines their tries again, and restarts the counts.
 async fn resetting<T>(fleet: &Fleet, request: impl Future<Output = T>) -> T {
-    fleet.resets.update(|it| it + 1);
+    fleet.resets.update(|count| count + 1);
     let output = request.await;
-    fleet.resets.update(|it| it - 1);
-    fleet.machines.iter().for_each(|it| it.borrow_mut().tries.clear());
+    fleet.resets.update(|count| count - 1);
+    fleet
+        .machines
+        .iter()
+        .for_each(|machine| machine.borrow_mut().tries.clear());
     output
 }
 
@@ -221,7 +230,7 @@ async fn set(fleet: &Fleet, name: &str, selector: &str, version: u64) {
         bundle: format!("{NAME}@{version}"),
         rollout: Some(RolloutSpec {
             selector: selector.to_owned(),
-            waves: waves.iter().map(|it| (*it).to_owned()).collect(),
+            waves: waves.iter().map(|wave| (*wave).to_owned()).collect(),
             max_in_flight: chance::below(4) as u32,
             per_label: if chance::percent(20) { "site=1" } else { "" }.to_owned(),
             max_failures: if chance::percent(40) { "2" } else { "" }.to_owned(),
@@ -281,7 +290,10 @@ pub(super) async fn deploy(fleet: Rc<Fleet>) {
         sleep(chance::between(100, 2_000)).await;
         match chance::below(20) {
             0..=6 => {
-                version = VERSIONS.min(version + u64::from(chance::percent(70)));
+                if chance::percent(70) {
+                    version += 1;
+                }
+                version = VERSIONS.min(version);
                 set(&fleet, NAME, "role=till", version).await;
             }
             7 | 8 => change(&fleet, "pause").await,

@@ -45,7 +45,8 @@ pub(super) async fn check(cluster: &Rc<Cluster>, stale_at: &Cell<Option<platform
     if chance::percent(10) {
         // A rollout rightly fails a node as silent if it stays disconnected soon after its job.
         platform::sleep(Duration::from_millis(rollouts::limits::WATCH)).await;
-        let (bus, limit) = (cluster.bus.clone(), cluster.timings.max_staleness);
+        let bus = cluster.bus.clone();
+        let limit = cluster.timings.max_staleness;
         let latency_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
         spawn_local(async move { bus.slow(latency_ms, 2 * limit).await });
     }
