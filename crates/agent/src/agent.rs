@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use clap::Args;
 use palyra_client::Class;
-use palyra_node::SavedRole;
 use palyra_node::egress::ProxyConfig;
 use palyra_node::run::WorkerConfig;
 use palyra_node::service::{self, AgentStatus, STOP_WAIT, StartConfig};
@@ -308,26 +307,7 @@ pub async fn run(
     log_to_stderr();
     let data_dir = run.folder.dir();
     if worker.is_none() && proxy.is_none() {
-        match SavedRole::load(&data_dir)? {
-            Some(SavedRole::Worker { config }) => {
-                worker = Some(WorkerConfig {
-                    file: config,
-                    warden: None,
-                })
-            }
-            Some(SavedRole::Egress {
-                listen,
-                advertise,
-                roots,
-            }) => {
-                proxy = Some(ProxyConfig {
-                    listen,
-                    advertise,
-                    roots,
-                })
-            }
-            None => {}
-        }
+        (worker, proxy) = join::saved_role(&data_dir)?;
     }
     let options = Options {
         worker: worker.as_ref().and_then(|worker| worker.file.clone()),

@@ -248,15 +248,20 @@ fn edit_provider(desk: &Console) {
     assert!(!desk.browser.sees("#s-models", "<i id").contains("canary"));
 }
 
+/// The navigation hides this page until there is a provider.
+fn open_hidden_providers_page(desk: &Console) {
+    desk.open(1, "settings");
+    desk.browser
+        .click("#s-not-set-up-yet [href='/console/providers']");
+    desk.browser.sees("h1", "Providers");
+}
+
 /// Without JavaScript. A second pass with it lets axe-core check the pages.
 #[test]
 #[ignore = "needs a browser and other tools: ./tests/run console"]
 fn providers_budgets_and_projects_are_managed() {
     let Some(mut desk) = console(false) else { return };
-    desk.open(1, "settings");
-    desk.browser
-        .click("#s-not-set-up-yet [href='/console/providers']");
-    desk.browser.sees("h1", "Providers");
+    open_hidden_providers_page(&desk);
     let trial = [("name", "trial"), ("url", "test"), ("models", "echo, other\n")];
     desk.act("add-provider", &trial);
     desk.browser.sees("#s-models", "other");

@@ -2,6 +2,8 @@
 //!
 //! Invariant: before the owner's answer, no secret is spent, no cluster is contacted and no agent is stopped.
 
+use std::path::Path;
+
 use clap::Args;
 use palyra_client::Class;
 use palyra_node::egress::ProxyConfig;
@@ -97,19 +99,7 @@ pub async fn run(global: &Global, run: Run, role: Role, mode: Mode) -> Result {
     let data_dir = run.folder.dir();
     let data = DataDir::create(&data_dir)?;
     let (method, file) = run.proof.method_for_start(&data_dir)?;
-    // A paired node keeps the capabilities and labels of its last start.
-    let remembered = palyra_node::remembered(&data_dir)?;
-    if mode.service && role.proxy.is_some() && remembered.worker.is_some() {
-        // The service may have the worker's options, which would override the saved role.
-        return Err(Failure::usage(
-            "this directory belongs to a worker, so its service cannot run a proxy",
-            "choose another directory: --data-dir DIR",
-        ));
-    }
-    let options = Options {
-        worker: role.worker.as_ref().and_then(|worker| worker.file.clone()),
-        ..run.offer.options().over(remembered)
-    };
+    let options = options(&data_dir, run.offer.options(), &role, &mode)?;
     palyra_node::check(&data_dir, &options)?;
     let is_paired = data.record()?.is_some();
     let mut facts = vec![("cluster", cluster(&data, &method, &role)?)];
@@ -152,12 +142,7 @@ pub async fn run(global: &Global, run: Run, role: Role, mode: Mode) -> Result {
     if mode.service {
         role.to_saved().save(&data)?;
         palyra_node::remember_too(&data_dir, options)?;
-        let next = match (service::unit_for(&data_dir), agent.is_some()) {
-            (Some(unit), true) => format!("sudo systemctl restart {unit}"),
-            (Some(unit), false) => format!("sudo systemctl enable --now {unit}"),
-            (None, true) => run.folder.hint("palyra node restart"),
-            (None, false) => run.folder.hint("palyra node install"),
-        };
+        let next = start_command(&run.folder, agent.is_some());
         note(&format!("The agent takes this role at its next start: {next}"));
         return Ok(());
     }
@@ -178,6 +163,58 @@ pub async fn run(global: &Global, run: Run, role: Role, mode: Mode) -> Result {
         .await
         .map_err(|error| file.explain(error))?;
     Ok(())
+}
+
+/// Returns the agent's options. A paired node keeps the capabilities and labels of its last start.
+fn options(data_dir: &Path, given: Options, role: &Role, mode: &Mode) -> Result<Options> {
+    let remembered = palyra_node::remembered(data_dir)?;
+    if mode.service && role.proxy.is_some() && remembered.worker.is_some() {
+        // The service may have the worker's options, which would override the saved role.
+        return Err(Failure::usage(
+            "this directory belongs to a worker, so its service cannot run a proxy",
+            "choose another directory: --data-dir DIR",
+        ));
+    }
+    Ok(Options {
+        worker: role.worker.as_ref().and_then(|worker| worker.file.clone()),
+        ..given.over(remembered)
+    })
+}
+
+/// Returns the command that starts the agent's service, or restarts it.
+fn start_command(folder: &super::DataDir, is_running: bool) -> String {
+    match (service::unit_for(&folder.dir()), is_running) {
+        (Some(unit), true) => format!("sudo systemctl restart {unit}"),
+        (Some(unit), false) => format!("sudo systemctl enable --now {unit}"),
+        (None, true) => folder.hint("palyra node restart"),
+        (None, false) => folder.hint("palyra node install"),
+    }
+}
+
+/// Returns the settings of the worker or of the proxy that `join --service` has saved in this directory.
+pub(super) fn saved_role(data_dir: &Path) -> Result<(Option<WorkerConfig>, Option<ProxyConfig>)> {
+    Ok(match SavedRole::load(data_dir)? {
+        Some(SavedRole::Worker { config }) => {
+            let worker = WorkerConfig {
+                file: config,
+                warden: None,
+            };
+            (Some(worker), None)
+        }
+        Some(SavedRole::Egress {
+            listen,
+            advertise,
+            roots,
+        }) => {
+            let proxy = ProxyConfig {
+                listen,
+                advertise,
+                roots,
+            };
+            (None, Some(proxy))
+        }
+        None => (None, None),
+    })
 }
 
 /// Describes the cluster that the machine will trust. Fails if there is none, or if the machine belongs to another.

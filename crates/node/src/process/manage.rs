@@ -142,9 +142,7 @@ pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
         check_no_os_trial(user, owner.uid())?;
     }
     let switch = async |files: &[Change], owner: &str, enables_socket: bool| {
-        files
-            .iter()
-            .try_for_each(|(path, text)| put(path, text.as_deref()))?;
+        put_all(files)?;
         unit.reload()?;
         if enables_socket {
             call("systemctl", &["enable", SOCKET_UNIT])?;
@@ -470,6 +468,13 @@ fn unit_files(program: &Path, unit: &Unit) -> Vec<(PathBuf, String)> {
     ];
     let texts = [socket, service, agent].map(|text| format!("# Made by `palyra-agent manage`.\n{text}"));
     paths.into_iter().zip(texts).collect()
+}
+
+fn put_all(files: &[Change]) -> Result<()> {
+    for (path, text) in files {
+        put(path, text.as_deref())?;
+    }
+    Ok(())
 }
 
 /// Writes a file that everyone may read, or removes it.
