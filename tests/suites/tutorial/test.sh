@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Follows docs/guides/tutorial.md as it is written, with the Debian package, on machines of ./cluster/lab. It needs root.
+# Follows docs/guides/tutorial.md as it is written, with the Debian package, on machines of ./cluster/lab. Needs root.
 #
 # Each block runs on the machines that its first line names. They share a working directory, in place of copying files.
 # The cluster then gets a proxy and a worker, as docs/guides/egress.md says.
@@ -40,7 +40,8 @@ package() {
     cp "$(find dist -name 'palyra_*.deb' -newer "$run/agents")" "$run/share/work/$(grep -om 1 'palyra_.*deb' "$guide")"
     echo https://hooks.example/ops >"$run/share/work/hook-url.txt"
     lab shell r1 install /dev/stdin /usr/local/bin/git <"$(command -v git)"
-    as_user r1 'git config --global user.name Admin && git config --global user.email admin@example.com'
+    as_user r1 'git config --global user.name Admin && git config --global user.email admin@example.com
+        git config --global init.templateDir ""'
 }
 
 # The tutorial asks for one file system for the backups of all replicas.

@@ -11,12 +11,12 @@ from_guide() {
 
 # add_machine NOUN MACHINE: runs both sides of the guide's steps. A file and --yes replace pasting and answering.
 add_machine() {
-    local noun=$1 machine=$2 admin
-    as_user r1 "$(from_guide "palyra $noun add") --ticket-file $noun.ticket --yes" >"$run/$noun.log" 2>&1 &
+    local noun=$1 machine=$2 admin join
+    as_user r1 "$(from_guide "palyra $noun add") --ticket-file $noun.ticket --yes --timeout 3m" &>"$run/$noun.log" &
     admin=$!
     await 60 "the ticket" grep -q '^waiting for' "$run/$noun.log"
-    says 'sudo systemctl enable --now palyra-node' as_user "$machine" \
-        "ticket=\$(cat $noun.ticket); cd /; $(from_guide "sudo -u palyra-node palyra $noun join" | sed 's/TICKET/$ticket/') --yes"
+    join=$(from_guide "sudo -u palyra-node palyra $noun join" | sed 's/TICKET/$ticket/')
+    says 'sudo systemctl enable --now palyra-node' as_user "$machine" "ticket=\$(cat $noun.ticket); cd /; $join --yes"
     as_user "$machine" "$(from_guide 'sudo systemctl enable')" 2>/dev/null
     wait $admin || { cat "$run/$noun.log"; return 1; }
 }

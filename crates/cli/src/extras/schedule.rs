@@ -21,7 +21,7 @@ pub(crate) enum Verb {
     /// Create a schedule that invokes a capability on one node or on many, runs a tool, or starts a task
     #[command(
         after_help = "Example:\n  palyra schedule create ping --every 5m --node web-1 --capability echo\n  \
-        palyra schedule create updates --cron '0 2 * * *' -l role=till --capability app.update --waves 1,10%\n  \
+        palyra schedule create updates --cron '0 2 * * *' -l role=till --capability app.update --waves 1 --soak 1m\n  \
         palyra schedule create report --cron @daily --zone Asia/Tokyo --tool csv-sum\n  \
         palyra schedule create disks --cron @daily --task 'Is a disk filling up?' --model chat \
         --capability web-1:disk --memory"
