@@ -7,6 +7,7 @@ use std::io;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
+use palyra_state::clock::Corrections;
 use palyra_storage::{Batch, Engine, Family};
 
 use crate::Replica;
@@ -57,7 +58,16 @@ pub struct Replay<'a> {
     engine: &'a dyn Engine,
     applied: Applied,
     cache: ApplyCache,
-    until_ms: Option<u64>,
+    until: Option<Until>,
+}
+
+/// The time at which a [`Replay`] stops.
+#[derive(Clone, Debug, Default)]
+pub struct Until {
+    /// The true time.
+    pub ms: u64,
+    /// The corrections of log time, including later ones. Without them, a clock that was ahead stops the replay early.
+    pub corrections: Corrections,
 }
 
 /// The outcome of [`Replay::apply`].
@@ -72,16 +82,16 @@ pub enum Outcome {
 }
 
 impl<'a> Replay<'a> {
-    /// Begins a replay that stops before the first command after the log time `until_ms`.
+    /// Begins a replay that stops before the first command after `until`.
     ///
     /// # Errors
     /// [`OpenError::Damaged`], [`OpenError::Storage`].
-    pub fn new(engine: &'a dyn Engine, until_ms: Option<u64>) -> Result<Replay<'a>, OpenError> {
+    pub fn new(engine: &'a dyn Engine, until: Option<Until>) -> Result<Replay<'a>, OpenError> {
         Ok(Replay {
             engine,
             applied: meta::load_applied(engine)?,
             cache: ApplyCache::default(),
-            until_ms,
+            until,
         })
     }
 
@@ -145,13 +155,15 @@ impl<'a> Replay<'a> {
     }
 
     fn is_too_late(&self, overlay: &Overlay<'_>, entry: &Entry) -> bool {
-        let (Some(until_ms), EntryPayload::Normal(command)) = (self.until_ms, &entry.payload) else {
+        let (Some(until), EntryPayload::Normal(command)) = (&self.until, &entry.payload) else {
             return false;
         };
         let at_ms = command
             .at_ms
             .saturating_sub(palyra_state::meta(overlay).set_back_ms);
-        at_ms > until_ms
+        // The entry that sets log time back still has the wrong time itself.
+        let last_applied = entry.log_id.index.saturating_sub(1);
+        until.corrections.true_time(last_applied, at_ms) > until.ms
     }
 
     /// Deletes the database's own log if it disagrees with the last replayed entry. Its later entries then come from a

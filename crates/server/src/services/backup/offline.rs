@@ -174,12 +174,14 @@ fn replay_log(
         return Ok(None);
     };
     let source = Source::at(location, &sources.s3)?;
-    let mut replay = replay::replay(database, &source, ring, sources.until_ms)?;
+    let mut replay = match sources.until_ms {
+        Some(until_ms) => replay::replay_until(database, &source, ring, until_ms, dir)?,
+        None => replay::replay(database, &source, ring, None)?,
+    };
     if replay.store_index < replay.from_index {
         replay.problem.get_or_insert(replay::outdated(replay.store_index));
     }
     if replay.stopped_early {
-        replay.problem = replay::export_rest(database, &source, ring, dir)?;
         replay.audit_export = (!is_dry_run).then(|| dir.join(replay::LATER_AUDIT));
     }
     Ok(Some(replay))

@@ -11,9 +11,9 @@ use palyra_backup::archive::{Listing, Replayed, SEGMENT_FILE_MAX, Segment, Span,
 use palyra_backup::offline::Replay;
 use palyra_control::convert::millis;
 use palyra_pki::{Keyring, layout};
-use palyra_replica::archive::{self, Outcome};
+use palyra_replica::archive::{self, Outcome, Until};
 use palyra_state::backup::{self, Schedule};
-use palyra_state::{Read, ca};
+use palyra_state::{Read, ca, clock};
 use tokio::task::JoinHandle;
 
 use super::copy::{Database, Scratch};
@@ -54,12 +54,12 @@ pub(super) fn log_schedule(database: &Database) -> Result<Option<Schedule>, Fail
         .filter(|schedule| schedule.log))
 }
 
-/// Applies the archived entries after the database's state, up to the log time `until_ms`.
+/// Applies the archived entries after the database's state, up to `until`.
 pub(super) fn replay(
     database: &Database,
     source: &Source,
     ring: &Keyring,
-    until_ms: Option<u64>,
+    until: Option<Until>,
 ) -> Result<Replay, ReplayError> {
     let began = Instant::now();
     let from_index = database.view()?.index();
@@ -67,7 +67,7 @@ pub(super) fn replay(
     let before = log_schedule(database)?;
     let known = backup::backups(&database.view()?);
     let is_outdated = listing.end() < known.revision.max(known.newest.map_or(0, |newest| newest.index));
-    let replayed = apply(database, source, &listing, ring, until_ms)?;
+    let replayed = apply(database, source, &listing, ring, until)?;
     let elsewhere = match (before, log_schedule(database)?) {
         _ if replayed.was_stopped => None,
         (_, None) => {
@@ -167,9 +167,9 @@ fn apply(
     source: &Source,
     listing: &Listing,
     ring: &Keyring,
-    until_ms: Option<u64>,
+    until: Option<Until>,
 ) -> Result<Replayed, ReplayError> {
-    let mut replay = archive::Replay::new(&database.0, until_ms).map_err(|error| open_failure(&error))?;
+    let mut replay = archive::Replay::new(&database.0, until).map_err(|error| open_failure(&error))?;
     let mut reads = BTreeMap::new();
     let mut expected = listing.chain(replay.index()).into_iter();
     let replayed = listing.replay(replay.index(), &mut |span| {
@@ -208,23 +208,65 @@ fn read(source: &Source, listing: &Listing, span: Span) -> JoinHandle<anyhow::Re
         .spawn(async move { store.read(&name, SEGMENT_FILE_MAX).await })
 }
 
-/// Replays the rest of the archive on a copy, and writes its journal rows to [`LATER_AUDIT`] in `dir`. The later state
-/// hashes also verify the part of a segment that `database` ends with. Returns the problem of that replay.
-pub(super) fn export_rest(
+/// Replays the archive up to the true time `until_ms`. If later entries exist, writes their journal rows to
+/// [`LATER_AUDIT`] in `dir`.
+pub(super) fn replay_until(
     database: &Database,
     source: &Source,
     ring: &Keyring,
+    until_ms: u64,
     dir: &Path,
-) -> Result<Option<String>, Failure> {
-    let restored = palyra_state::meta(&database.view()?);
+) -> Result<Replay, Failure> {
+    let mut until = Until {
+        ms: until_ms,
+        ..Until::default()
+    };
+    let mut replayed = replay(database, source, ring, Some(until.clone()))?;
+    if !replayed.stopped_early {
+        return Ok(replayed);
+    }
+    // The later state hashes also verify the part of a segment that `database` ends with.
     let scratch = Scratch::within(dir)?;
     let db = scratch.0.join(layout::DB);
     database.0.checkpoint(&db).map_err(engine_failure)?;
-    let copy = Database::open(&db)?;
-    let rest = replay(&copy, source, ring, None)?;
+    let whole = Database::open(&db)?;
+    let problem = replay(&whole, source, ring, None)?.problem;
+
+    // Only the later entries show whether the replay has stopped at a clock that was ahead.
+    until.corrections = clock::corrections(&whole.view()?);
+    let stopped_at = database.view()?.index();
+    if until
+        .corrections
+        .applied
+        .iter()
+        .any(|correction| correction.index > stopped_at)
+    {
+        let further = replay(database, source, ring, Some(until))?;
+        replayed = Replay {
+            from_index: replayed.from_index,
+            entries: replayed.entries + further.entries,
+            duration_ms: replayed.duration_ms + further.duration_ms,
+            ..further
+        };
+    }
+    if replayed.stopped_early {
+        export_later_rows(database, &whole, problem.as_deref(), dir)?;
+        replayed.problem = problem.map(|problem| format!("after that time, {problem}"));
+    }
+    Ok(replayed)
+}
+
+/// Writes the journal rows that `whole` has and `database` lacks. `problem` says why `whole` may lack some too.
+fn export_later_rows(
+    database: &Database,
+    whole: &Database,
+    problem: Option<&str>,
+    dir: &Path,
+) -> Result<(), Failure> {
+    let restored = palyra_state::meta(&database.view()?);
     let export = dir.join(LATER_AUDIT);
     files::make_private_dir(&export)?;
-    let view = copy.view()?;
+    let view = whole.view()?;
     for batch in palyra_audit::export_after(&view, restored.journal_last, restored.journal_head) {
         files::replace(
             &export.join(batch.name.replace('/', "-")),
@@ -232,7 +274,7 @@ pub(super) fn export_rest(
             0o600,
         )?;
     }
-    if let Some(problem) = &rest.problem {
+    if let Some(problem) = problem {
         let text = format!("this export may lack revocations: {problem}\n");
         files::replace(
             &export.join(palyra_audit::INCOMPLETE_FILE),
@@ -240,7 +282,7 @@ pub(super) fn export_rest(
             0o600,
         )?;
     }
-    Ok(rest.problem.map(|problem| format!("after that time, {problem}")))
+    Ok(())
 }
 
 /// Tests the archive: replays it from the backup of the last trial, or else from the one before the `newest`.
