@@ -158,3 +158,55 @@ fn reset_time_names_the_cause_for_a_directory_without_a_replica() {
         .exits(7, "name the data directory of a replica");
     assert!(!lab.path().join("reset-time.json").exists());
 }
+
+#[test]
+fn restore_until_a_time_after_the_reset_has_the_changes_since_the_jump() {
+    let mut lab = ShiftedLab::new(2);
+    lab.await_feature_level();
+    lab.sh("mkdir store").ok();
+    lab.ok("vault kek export --out kek.key");
+    lab.ok("backup schedule --every 1d --to $PWD/store --log");
+    lab.stop_all();
+    start_ahead(&mut lab, DAY / 12, |_| {});
+    lab.start_all();
+    lab.repeat_line("palyrad reset-time --data-dir r1", |outcome| {
+        outcome.has("set back by")
+    });
+
+    let add = |name: &str| {
+        lab.json(format!("operator add {name} --role viewer --out {name}.json"))["index"].as_u64()
+    };
+    let wanted = add("wanted");
+    lab.sh("sleep 2; date -u +%FT%T.%3NZ >time; sleep 2").ok();
+    let unwanted = add("unwanted");
+    let restore = "backup restore store --log store --kek kek.key --dry-run";
+    lab.until(restore, |restored| restored["last_index"].as_u64() >= unwanted);
+    let restored = lab.json(format!("{restore} --until $(cat time)"))["last_index"].as_u64();
+    assert!(
+        wanted <= restored && restored < unwanted,
+        "{wanted:?} {restored:?} {unwanted:?}"
+    );
+}
+
+#[test]
+fn work_of_an_operator_who_expired_during_an_outage_stops() {
+    let mut lab = ShiftedLab::new(1);
+    lab.add_node("n1");
+    lab.await_feature_level();
+    lab.ok("operator add kim --role operator --expires 1h --out kim.json");
+    lab.ok("context add kim --credential kim.json; palyra context use local");
+    lab.ok("schedule create tick --every 1d --node n1 --capability echo --context kim");
+    lab.stop("n1");
+    lab.repeat("node ls", |outcome| !outcome.has("online"));
+    let job = lab.field("node invoke n1 echo --until 7d --no-wait --context kim", "id");
+    lab.stop_all();
+
+    lab.shift(DAY / 12);
+    lab.start_all();
+    lab.until_shifted(format!("job get {job}"), |outcome| outcome.has("cancelled"));
+    lab.until_shifted("schedule get tick", |outcome| outcome.has("paused"));
+    // The clock may be wrong, so the admin can still change the expiry.
+    lab.until_shifted("operator set kim --expires never --yes", |outcome| {
+        outcome.code == 0
+    });
+}

@@ -123,13 +123,7 @@ fn token_of_a_pipeline_expires_and_cannot_issue_credentials() {
 
 #[test]
 fn operator_is_refused_from_the_expiry_and_removed_only_then() {
-    let mut world = world();
-    world.accept(operator("root"), commands::add_operator("ann", Role::Operator));
-    let terms = Terms {
-        expires_at: Some(world.at + HOUR),
-        ..Terms::default()
-    };
-    world.accept(operator("root"), set_terms("ann", terms));
+    let mut world = with_expiring_operator();
     let expire = || ExpireOperator {
         name: "ann".to_owned(),
     };
@@ -140,4 +134,38 @@ fn operator_is_refused_from_the_expiry_and_removed_only_then() {
     world.refuse("E3201", operator("ann"), commands::create_token("late", HOUR));
     world.accept(Actor::System, expire());
     assert_eq!(status(&world), OperatorStatus::Removed);
+}
+
+/// A world in which the operator `ann` expires in an hour.
+fn with_expiring_operator() -> World {
+    let mut world = world();
+    world.accept(operator("root"), commands::add_operator("ann", Role::Operator));
+    let terms = Terms {
+        expires_at: Some(world.at + HOUR),
+        ..Terms::default()
+    };
+    world.accept(operator("root"), set_terms("ann", terms));
+    world
+}
+
+#[test]
+fn held_cluster_removes_no_operator_whose_expiry_may_be_outdated() {
+    let mut world = with_expiring_operator();
+    crate::kit::backup::restore_held(&mut world);
+    world.advance(2 * HOUR);
+    let expire = ExpireOperator {
+        name: "ann".to_owned(),
+    };
+    world.accept(Actor::System, expire.clone());
+    let never = Terms {
+        expires_at: Some(0),
+        ..Terms::default()
+    };
+    world.accept(operator("restored"), set_terms("ann", never));
+    world.accept(operator("restored"), palyra_state::backup::Open::default());
+    world.accept(Actor::System, expire);
+    assert_eq!(
+        access::operator(&world.state, "ann").unwrap().status(),
+        OperatorStatus::Active
+    );
 }

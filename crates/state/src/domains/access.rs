@@ -23,7 +23,7 @@ pub use pipeline::{PipelineIdentity, PipelineSignIn, check_id_token_unused};
 pub(crate) use rules::change_role;
 pub use rules::last_admin_certificate;
 pub(crate) use rules::{active, admit, apply, is_last_admin};
-pub use terms::{ExpireOperator, Terms, expiring};
+pub use terms::{ExpireOperator, ExpiryStep, Terms, expiring};
 pub(crate) use terms::{check_expiry_index, set_terms};
 pub use token_commands::{CreateToken, OpenSession, RevokeToken};
 pub use tokens::{

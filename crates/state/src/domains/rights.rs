@@ -5,7 +5,7 @@
 //!
 //! Each open record of a [`Kind`] has an [`Origin`]: the operator and credential that created it. Other modules call
 //! `record` when they open such a record and `release` when they close it. Removing or demoting an operator, or
-//! revoking a credential, calls `end` to stop the affected records. Expiry and signing out do not.
+//! revoking a credential, calls `end` to stop the affected records. A credential's expiry and signing out do not.
 //!
 //! Invariants: from feature level 5, every record that can still start work has an origin whose operator has the
 //! required role; an origin is deleted when the right is lost, so restoring the operator restarts nothing.
@@ -111,7 +111,7 @@ pub struct StoppedRecord {
 /// How an operator loses a right.
 #[derive(Clone, Copy)]
 pub(crate) enum Loss {
-    /// The operator is removed.
+    /// The operator is removed, or has expired.
     Removal,
     /// The operator has this lower role now.
     Demotion(Role),
@@ -135,6 +135,11 @@ pub fn credential_id(key: Fingerprint) -> u64 {
 #[must_use]
 pub fn origin(r: &dyn Read, kind: Kind, id: &str) -> Option<Origin> {
     ORIGINS.get(r, (kind as u32, id))
+}
+
+/// Whether any open record rests on this operator's rights.
+pub(crate) fn has_open_work(r: &dyn Read, operator: &str) -> bool {
+    !ORIGINS_OF.suffixes(r, Text(operator), 1).is_empty()
 }
 
 fn chain(r: &dyn Read, shown: Option<Fingerprint>) -> Vec<u64> {

@@ -131,12 +131,12 @@ pub(crate) fn expiry_warnings(view: &dyn Read, now: u64) -> impl Iterator<Item =
 }
 
 impl Control {
-    /// Removes the operators whose access has expired, and returns how many it proposed.
+    /// Removes the operators whose access has expired or stops their work, and returns how many it proposed.
     pub(crate) async fn expire_operators(&self) -> Result<usize, Error> {
         let due = {
             let view = self.replica().view();
             let mut operators = access::expiring(&view);
-            operators.retain(|operator| operator.is_due_for_removal(&view, self.now_ms(&view)));
+            operators.retain(|operator| operator.due_expiry_step(&view, self.now_ms(&view)).is_some());
             operators
         };
         for operator in &due {

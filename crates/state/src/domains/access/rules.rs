@@ -182,15 +182,21 @@ fn transfer(txn: &mut Txn<'_>, command: &TransferAutomation) -> Result<Reply, Re
 }
 
 fn expire(txn: &mut Txn<'_>, name: &str) -> Result<Reply, Reject> {
-    if !operator(txn, name).is_some_and(|record| record.is_due_for_removal(txn, txn.now)) {
-        return Ok(Reply::done());
+    match operator(txn, name).and_then(|record| record.due_expiry_step(txn, txn.now)) {
+        None => Ok(Reply::done()),
+        Some(terms::ExpiryStep::StopWork) => {
+            let reason = format!("the access of operator {name} has expired");
+            Ok(rights::end(txn, name, Loss::Removal, &reason))
+        }
+        Some(terms::ExpiryStep::Remove) => {
+            let removal = RemoveOperator {
+                name: name.to_owned(),
+                reason: "their access has expired".to_owned(),
+                transfer: None,
+            };
+            remove(txn, &removal)
+        }
     }
-    let removal = RemoveOperator {
-        name: name.to_owned(),
-        reason: "their access has expired".to_owned(),
-        transfer: None,
-    };
-    remove(txn, &removal)
 }
 
 fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> {

@@ -13,7 +13,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::tables::{OPERATORS, OPERATORS_EXPIRING};
 use crate::txn::Txn;
-use crate::{check, clock, limits};
+use crate::{backup, check, clock, limits, rights};
 
 /// A change of an operator's terms. What is left out stays as it is. Needs feature level 7.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -40,13 +40,21 @@ impl Terms {
     }
 }
 
-/// Removes an operator whose access has expired, and otherwise does nothing. Actor: the leader. Reply: `Done` or
-/// `Stopped`.
+/// Takes the [`ExpiryStep`] that is due for an operator, if there is one. Actor: the leader. Reply: `Done` or `Stopped`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ExpireOperator {
     /// The operator's name.
     #[prost(string, tag = "1")]
     pub name: String,
+}
+
+/// A consequence of an operator's expiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExpiryStep {
+    /// Only the operator's work stops. A jump of log time delays the removal, which correcting the clock could not undo.
+    StopWork,
+    /// The operator is removed, which also stops their work.
+    Remove,
 }
 
 impl Operator {
@@ -64,13 +72,18 @@ impl Operator {
         Ok(())
     }
 
-    /// Whether the operator should be removed. A jump of log time refuses them at once, but delays their removal,
-    /// which correcting the clock could not undo.
+    /// What the leader must do now about the operator's expiry. A held cluster does nothing, because its backup may lack
+    /// an extension, and it starts no work anyway.
     #[must_use]
-    pub fn is_due_for_removal(&self, r: &dyn Read, now: u64) -> bool {
-        self.status() == OperatorStatus::Active
-            && self.expires_at != 0
-            && clock::deletion_time(r, now) >= self.expires_at
+    pub fn due_expiry_step(&self, r: &dyn Read, now: u64) -> Option<ExpiryStep> {
+        let has_expired = self.status() == OperatorStatus::Active && self.check_access(now).is_err();
+        if !has_expired || backup::hold(r).is_some() {
+            return None;
+        }
+        if clock::deletion_time(r, now) >= self.expires_at {
+            return Some(ExpiryStep::Remove);
+        }
+        rights::has_open_work(r, &self.name).then_some(ExpiryStep::StopWork)
     }
 
     /// Whether the operator can always manage the others: an admin with a certificate, all rights and no expiry.

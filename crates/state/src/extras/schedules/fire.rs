@@ -299,7 +299,11 @@ pub(super) fn stopped(it: &Schedule, cause: &str) -> Reject {
 /// Rejects a schedule whose owner has lost the right to start its work directly.
 pub(super) fn check_owner(txn: &Txn<'_>, it: &Schedule) -> Result<(), Reject> {
     const SUSPENDED: &str = "the right that it was made with has ended, and only its owner can resume it";
+    // After an outage, an overdue occurrence can come before the leader has acted on the owner's expiry.
+    let has_expired =
+        || crate::access::operator(txn, &it.owner).is_some_and(|owner| owner.check_access(txn.now).is_err());
     loss_of_rights(txn, &it.owner, it.token, it.set_at, txn.now)
+        .or_else(|| has_expired().then_some("the access of its owner has expired"))
         .or_else(|| super::rights::is_suspended(txn, it).then_some(SUSPENDED))
         .map_or(Ok(()), |cause| Err(stopped(it, cause)))
 }
