@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palyra_state::Row;
 use palyra_state::journal::Class;
+use palyra_state::{Row, names};
 use serde::Serialize;
 
 use crate::{Position, Selection, Verifier};
@@ -29,6 +29,8 @@ pub enum Target {
     Session { operator: String, id: String },
     /// An enrolment key was revoked, perhaps with its devices.
     EnrolmentKey { name: String, with_devices: bool },
+    /// An approval was withdrawn.
+    Approval { id: String },
     /// A schedule was paused or removed, and not resumed.
     Schedule { name: String },
     /// A receiver was paused or removed, and not resumed.
@@ -216,6 +218,10 @@ const UNKNOWN_ACTION: &str = "this release does not know the action; read its ro
 const LOST_LOCKOUT: &str =
     "company sign-in would admit these people again; take away their groups at the provider";
 
+/// The next step for a lost revision of the owner's choices, which may have withdrawn a key.
+const OUTDATED_CHOICES: &str =
+    "deploy the owner's present file before you resume these, or new machines get a withdrawn one";
+
 fn meaning(row: &Row) -> Meaning {
     let subject = row.subject.clone();
     let detail = |name: &str| row.detail(name).to_owned();
@@ -240,8 +246,14 @@ fn meaning(row: &Row) -> Meaning {
             name: subject,
             with_devices: row.detail("devices") != "0",
         },
+        "approval.withdrawn" if row.detail("subject") != "pairing" => Target::Approval { id: subject },
         "schedule.paused" | "schedule.removed" => Target::Schedule { name: subject },
         "receiver.paused" | "receiver.removed" => Target::Receiver { name: subject },
+        // A newer copy has displaced it. A deletion by an admin has the row `data.removed`.
+        "blob.removed" if subject.starts_with("saved data of ") => return Meaning::Harmless,
+        "deployment.revised" if row.detail("bundle").split('@').next() == Some(names::KEYS) => {
+            return Meaning::NeedsReview(OUTDATED_CHOICES);
+        }
         "schedule.resumed" => return Meaning::Resumes(Target::Schedule { name: subject }),
         "receiver.resumed" => return Meaning::Resumes(Target::Receiver { name: subject }),
         other => return meaning_of_other(other),

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use palyra_audit::{Ending, LaterChanges, LaterRows, Review, Target};
 use palyra_client::{Class, Client};
 use palyra_proto::access::v1 as access;
+use palyra_proto::approval::v1::WithdrawRequest;
 use palyra_proto::backup::v1::{Hold, OpenClusterRequest};
 use palyra_proto::enrolment::v1::RevokeKeyRequest;
 use palyra_proto::node::v1::RevokeDeviceRequest;
@@ -26,8 +27,9 @@ use crate::shared::output::{Source, clock, confirm, note};
 const REPEATED: &str = "repeated from the audit export after a restore";
 /// The most endings, problems, and subjects of one review that a table names.
 const SHOWN: usize = 50;
-/// The errors for an operator or device that is out already, and for a certificate that the cluster can never accept.
-const ENDED_ALREADY: [&str; 4] = ["E0207", "E0302", "E0320", "E0303"];
+/// The errors for an operator or device that is out already, for a certificate that the cluster can never accept, and
+/// for an approval that is no longer valid.
+const ENDED_ALREADY: [&str; 6] = ["E0207", "E0302", "E0320", "E0303", "E0911", "E0912"];
 
 /// The options of `palyra cluster open`.
 #[derive(Debug, clap::Args)]
@@ -207,6 +209,7 @@ async fn repeat(client: &Client, target: Target) -> std::result::Result<Option<u
         Target::EnrolmentKey { name, with_devices } => {
             revoke_key(client, name, with_devices).await.map(|()| None)
         }
+        Target::Approval { id } => withdraw(client, id).await.map(|()| None),
         Target::Schedule { name } => {
             let request = ScheduleRequest {
                 request_id,
@@ -224,6 +227,15 @@ async fn repeat(client: &Client, target: Target) -> std::result::Result<Option<u
             client.pause_receiver(request).await.map(|_| None)
         }
     }
+}
+
+async fn withdraw(client: &Client, id: String) -> std::result::Result<(), palyra_client::Error> {
+    let request = WithdrawRequest {
+        id,
+        reason: REPEATED.to_owned(),
+        ..Default::default()
+    };
+    client.withdraw_approval(request).await.map(drop)
 }
 
 async fn revoke_key(
@@ -334,6 +346,7 @@ impl EndingView {
             Target::Token { operator, name } => (format!("token {name} of {operator}"), "revoked"),
             Target::Session { operator, .. } => (format!("browser session of {operator}"), "ended"),
             Target::EnrolmentKey { name, .. } => (format!("enrolment key {name}"), "revoked"),
+            Target::Approval { id } => (format!("approval {id}"), "withdrawn"),
             Target::Schedule { name } => (format!("schedule {name}"), "paused"),
             Target::Receiver { name } => (format!("receiver {name}"), "paused"),
         };
