@@ -138,6 +138,56 @@ fn held_restore_repeats_the_later_revocations_before_anyone_gets_in() {
 }
 
 #[test]
+fn approval_that_was_withdrawn_after_the_backup_covers_nothing_once_the_cluster_is_open() {
+    let mut lab = Lab::new(1);
+    lab.await_feature_level();
+    start_collector(&mut lab);
+    lab.sh(guide(&lab, "sh", 0)).ok();
+    let request_grant = "grant create --run new --tool report --context local";
+    let approval = lab.field(request_grant, "approval_id");
+    lab.ok(format!(
+        "approval decide {approval} --allow --scope timeboxed --ttl 8h --yes"
+    ));
+    assert_eq!(lab.field(request_grant, "state"), "active");
+    lab.ok("backup save one.backup; cp r1/kek.key .");
+    lab.ok(format!("approval withdraw {approval} --reason enough --yes"));
+    wait_for("the export", || {
+        lab.sh("grep -rq approval.withdrawn audit").code == 0
+    });
+
+    lab.lose(&[1]);
+    lab.sh("cp -r audit lost").ok();
+    restore(&lab, "new", "--hold --context restored --use");
+    lab.sh("rm -r r1; mv new r1").ok();
+    lab.start_replica(1);
+    lab.retry("node ls");
+    lab.ok("cluster open --audit-export lost --yes");
+    assert_eq!(lab.field(request_grant, "state"), "pending");
+}
+
+#[test]
+fn inventory_claims_nothing_about_the_time_that_a_restore_has_lost() {
+    let mut lab = Lab::new(1);
+    lab.await_feature_level();
+    lab.add_node("away");
+    lab.ok("backup save one.backup; cp r1/kek.key .");
+    let lost = lab.sh("sleep 2; date -u +%FT%T.%3NZ; sleep 2").ok();
+    lab.stop("away");
+    lab.lose(&[1]);
+    restore(&lab, "new", "--context restored --use");
+    lab.sh("rm -r r1; mv new r1").ok();
+    lab.start_replica(1);
+    lab.repeat("node ls", |outcome| outcome.code == 0 && !outcome.has("online"));
+    let at_lost_time = lab.run(format!(
+        "inventory ls --package till --at {} -o json",
+        lost.trim()
+    ));
+    assert!(at_lost_time.has("restored from a state before"), "{at_lost_time}");
+    let now = lab.run("inventory ls --package till -o json");
+    assert!(now.has("packages.list") && !now.has("restored from"), "{now}");
+}
+
+#[test]
 fn held_recovery_admits_replicas_and_stays_held_through_a_restart() {
     let mut lab = Lab::new(1);
     lab.await_feature_level();

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
+use std::ops::Range;
 
 use bytes::Bytes;
 use palyra_platform as platform;
@@ -15,7 +16,7 @@ use palyra_state::inventory::list::{COMPRESSED_MAX, Inventory, Package, TEXT_MAX
 use palyra_state::inventory::{self, Change, ReportInventory};
 use palyra_state::labels::Selector;
 use palyra_state::nodes::{self, Facts, NodeStatus};
-use palyra_state::{Code, Digest, Feature, Id, Read, Reject, identity, names};
+use palyra_state::{Code, Digest, Feature, Id, Read, Reject, backup, identity, names};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -104,6 +105,23 @@ impl Wanted {
     }
 }
 
+/// The time that the cluster's last restore has lost.
+struct Gap {
+    times: Range<u64>,
+    /// The log index of the restore.
+    index: u64,
+}
+
+impl Gap {
+    fn of(view: &dyn Read, now: u64) -> Option<Gap> {
+        let restoration = backup::restoration(view).filter(|restoration| restoration.last_index != 0)?;
+        Some(Gap {
+            times: restoration.known_until(view)..restoration.serves_nodes_since(now),
+            index: restoration.index,
+        })
+    }
+}
+
 /// Answers one request about many machines, and reads each distinct list once.
 struct Survey<'a> {
     view: &'a dyn Read,
@@ -111,6 +129,7 @@ struct Survey<'a> {
     /// The time to answer for, or `u64::MAX` for the present.
     at: u64,
     horizon: u64,
+    gap: Option<Gap>,
     /// The part of the answer that is the same for all machines with a system. `None` if its list is missing.
     systems: BTreeMap<Digest, Option<wire::MachineInventory>>,
     version_with_epoch: String,
@@ -123,6 +142,7 @@ impl<'a> Survey<'a> {
             wanted,
             at: if at_ms == 0 { u64::MAX } else { at_ms },
             horizon: inventory::horizon(view, now),
+            gap: Gap::of(view.whole(), now),
             systems: BTreeMap::new(),
             version_with_epoch: String::new(),
         }
@@ -131,15 +151,24 @@ impl<'a> Survey<'a> {
     fn machine(&mut self, id: Id) -> wire::MachineInventory {
         let history = inventory::history_of(self.view, id);
         let change = history.at(self.at);
-        let found = change.and_then(|change| self.system(change.digest?));
-        let mut machine = found.unwrap_or_else(|| wire::MachineInventory {
-            unknown: self.why_unknown(id, change, history.changes.last().copied()),
+        let unknown = |cause: String| wire::MachineInventory {
+            unknown: cause,
             ..wire::MachineInventory::default()
-        });
+        };
+        let mut machine = if self.gap.as_ref().is_some_and(|gap| gap.times.contains(&self.at)) {
+            unknown("the cluster was restored from a state before that time".to_owned())
+        } else {
+            let found = change.and_then(|change| self.system(change.digest?));
+            found.unwrap_or_else(|| unknown(self.why_unknown(id, change, history.changes.last().copied())))
+        };
         let device = identity::device(self.view, id).unwrap_or_default();
         let node = nodes::node(self.view, id).unwrap_or_default();
         if node.status() != NodeStatus::Online {
-            let left = left_at(&node);
+            let mut left = left_at(&node);
+            if let Some(gap) = self.gap.as_ref().filter(|gap| node.last_epoch < gap.index) {
+                // The restored cluster has closed a session that it never had.
+                left = left.min(gap.times.start.max(1));
+            }
             machine.offline_since_ms = if left < self.at { left } else { 0 };
         }
         machine.status = match device.status() {

@@ -4,6 +4,8 @@
 //! index jumps past any that the lost cluster can have reached, so fencing tokens and epochs keep rising; anything that
 //! may be used or run only once is closed, because the lost cluster may already have used it.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -84,6 +86,22 @@ impl Restoration {
         } else {
             self.at.max(self.opened_at)
         }
+    }
+
+    /// The time of the restored state's last journal row, or 0. The cluster knows nothing between then and the restore.
+    pub fn known_until(&self, r: &dyn Read) -> u64 {
+        let mut time = 0;
+        let table = &tables::JOURNAL;
+        r.scan_rev(
+            &table.key(()),
+            &table.key(self.last_index + 1),
+            &mut |_, value| {
+                let row = table.decode(value);
+                time = crate::clock::corrections(r).true_time(row.index, row.at_ms);
+                ControlFlow::Break(())
+            },
+        );
+        time
     }
 
     /// Whether the entry with this log index was lost with the old cluster.
