@@ -250,7 +250,8 @@ pub(crate) async fn activate(data: &Path, request: Activate) -> palyra_bundle::R
     // A copy whose manifest is damaged may have a trial too.
     let mut heads = copies(&request.name).into_iter().map(|copy| copy.head().ok());
     let has_trial = heads.any(|head| head.is_none_or(|head| head.manifest().trial.is_some()));
-    if Settings::of(data).is_none() || !(has_trial || has_units(&request.name)) {
+    let is_known = has_trial || has_units(&request.name) || palyra_runner::is_guarding(&request.name);
+    if Settings::of(data).is_none() || !is_known {
         return Ok(());
     }
     let state = palyra_runner::state_of(data, &request.name);

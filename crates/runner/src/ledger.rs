@@ -101,6 +101,21 @@ impl Ledger {
         Place::open(&self.root, path.as_ref())
     }
 
+    /// The names of the bundles that have a record.
+    pub fn bundles(&self) -> Result<Vec<String>, String> {
+        let failed = |error: io::Error| format!("{}: {error}", self.dir.display());
+        let entries = match fs::read_dir(&self.dir) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries.map_err(failed)?,
+        };
+        let mut bundles = Vec::new();
+        for entry in entries {
+            let name = entry.map_err(failed)?.file_name();
+            bundles.extend(name.to_string_lossy().strip_suffix(".json").map(str::to_owned));
+        }
+        Ok(bundles)
+    }
+
     /// Reads the record of a bundle. It is the default one if the bundle owns nothing.
     pub fn record(&self, bundle: &str) -> Result<Record, String> {
         let path = self.record_file(bundle);
@@ -144,11 +159,7 @@ impl Ledger {
 
     /// Checks that the bundle could write all these files, without changing anything.
     pub fn check(&self, bundle: &str, wanted: &[Wanted]) -> Result<(), String> {
-        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let Some(other) = name.strip_suffix(".json").filter(|other| *other != bundle) else {
-                continue;
-            };
+        for other in self.bundles()?.iter().filter(|other| *other != bundle) {
             for taken in self.record(other)?.paths() {
                 if wanted.iter().any(|file| overlaps(&file.path, taken)) {
                     return Err(format!("the bundle {other} owns {taken}"));

@@ -444,6 +444,14 @@ pub fn has_units(_bundle: &str) -> bool {
     false
 }
 
+/// Whether the runner has yet to confirm or undo a change of this bundle. Blocks.
+pub fn is_guarding(_bundle: &str) -> bool {
+    #[cfg(target_os = "linux")]
+    return guard::is_armed(_bundle);
+    #[cfg(not(target_os = "linux"))]
+    false
+}
+
 /// Whether the runner may have files, data or units of this bundle. Blocks.
 pub fn knows(bundle: &str) -> bool {
     Path::new(STORE).join(bundle).exists() || has_units(bundle)

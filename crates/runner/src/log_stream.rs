@@ -71,16 +71,14 @@ impl Journal {
 
 /// What must not leave the machine, as of one moment.
 struct Secrets {
-    mask: Option<Mask>,
+    mask: Mask,
     /// Earlier entries may have a secret that the machine no longer knows.
     masked_since_us: u64,
 }
 
 impl Secrets {
     fn hide(&self, text: &str) -> String {
-        self.mask
-            .as_ref()
-            .map_or_else(|| text.to_owned(), |mask| mask.apply(text))
+        self.mask.apply(text)
     }
 }
 
@@ -145,12 +143,12 @@ impl Reader<'_> {
     fn secrets(&self) -> Result<Secrets, String> {
         let Some(read) = &self.of_bundle else {
             return Ok(Secrets {
-                mask: None,
+                mask: secrets::mask_for_system()?,
                 masked_since_us: 0,
             });
         };
         // A deletion between the two reads must show in the time.
-        let mask = Some(secrets::mask(&read.bundle)?);
+        let mask = secrets::mask(&read.bundle)?;
         let masked_since_us = read.readable_from().map_or(0, micros);
         Ok(Secrets {
             mask,

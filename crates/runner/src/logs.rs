@@ -1,8 +1,9 @@
 //! Decides which logs may leave the machine, and reads the last lines of services that have failed.
 //!
 //! Invariants: that happens only for a unit that the owner lists for `logs.read`, or whose signed manifest has
-//! `share_logs`; the values of the bundle's secrets are masked before anything is cut; the log of a unit that only
-//! its bundle has opened starts with [`RESTRICTED_LOG`], so that the cluster hides it from viewers.
+//! `share_logs`; the values of the bundle's secrets, or for another unit those of system files, are masked before
+//! anything is cut; the log of a unit that only its bundle has opened starts with [`RESTRICTED_LOG`], so that the
+//! cluster hides it from viewers.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -79,9 +80,10 @@ pub(super) fn excerpt(settings: &Settings, check: &str) -> Result<String, String
     let listed = SharedUnits::read(settings).listed;
     // The failure of a bundle has the output of its services, with their secrets masked.
     units.retain(|unit| listed.contains(unit) && bundle_of(unit).is_none());
+    let mask = secrets::mask_for_system()?;
     let mut parts = Vec::new();
     for unit in units.iter().take(EXCERPT_UNITS) {
-        let text = printable(&Mask::of([]), &last_lines(&selection(unit), 0)?);
+        let text = printable(&mask, &last_lines(&selection(unit), 0)?);
         parts.push(format!("-- {unit} --\n{text}\n"));
     }
     Ok(output::join(&Vec::from_iter(parts.iter().map(String::as_str))))
@@ -281,12 +283,28 @@ impl LogRead {
         } else {
             String::new()
         };
-        // The mask of a short secret is longer than its value.
-        let size = Value::from(format!("{heading}{masked}")).to_string().len();
-        let start = masked.ceil_char_boundary(size.saturating_sub(MAX_OUTPUT));
-        *payload = Value::from(heading + &masked[start..]).to_string();
+        *payload = as_result(heading, &masked);
         Ok(())
     }
+}
+
+/// Masks the result of a read of a unit that is not a bundle's. The result is a JSON string.
+pub(super) fn mask_system_log(payload: &mut String) -> Result<(), String> {
+    if let Ok(text) = serde_json::from_str::<String>(payload) {
+        let masked = secrets::mask_for_system()?.apply(&text);
+        if masked != text {
+            *payload = as_result(String::new(), &masked);
+        }
+    }
+    Ok(())
+}
+
+/// Encodes a masked log as a job's result. It drops the oldest text if needed, because the mask of a short secret is
+/// longer than its value.
+fn as_result(heading: String, masked: &str) -> String {
+    let size = Value::from(format!("{heading}{masked}")).to_string().len();
+    let start = masked.ceil_char_boundary(size.saturating_sub(MAX_OUTPUT));
+    Value::from(heading + &masked[start..]).to_string()
 }
 
 /// Masks the result of a bundle's check. Its first line becomes a cause, which viewers and receivers get.

@@ -151,13 +151,24 @@ pub(super) fn write_templates(
 
 /// Masks every value that the machine has for the bundle.
 pub(super) fn mask(bundle: &str) -> Result<Mask, String> {
+    values(bundle).map(Mask::of)
+}
+
+/// Masks the values of all bundles that have system files, because any program of the machine may print such a file.
+pub(super) fn mask_for_system() -> Result<Mask, String> {
+    let mut all = Vec::new();
+    for bundle in crate::system_files::owners()? {
+        all.extend(values(&bundle)?);
+    }
+    Ok(Mask::of(all))
+}
+
+fn values(bundle: &str) -> Result<Vec<String>, String> {
     let sources = names(bundle).filter(|name| secret_of(name).is_some());
     let values: io::Result<Vec<String>> = sources
         .map(|source| fs::read_to_string(directory(bundle).join(source)))
         .collect();
-    values
-        .map(Mask::of)
-        .map_err(|error| format!("cannot mask the secrets of {bundle}: {error}"))
+    values.map_err(|error| format!("cannot mask the secrets of {bundle}: {error}"))
 }
 
 /// Deletes the values with these sources, and each filled template that may have one of them.

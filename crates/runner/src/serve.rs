@@ -309,6 +309,8 @@ async fn execute(
     };
     if let Some(read) = &log_read {
         read.finish(&mut result.payload)?;
+    } else if standard::log_unit(&program).is_some() {
+        logs::mask_system_log(&mut result.payload)?;
     }
     masks.extend(checked_bundle.map(|(name, _)| secrets::mask(name)));
     for mask in masks {

@@ -226,7 +226,7 @@ pub(super) fn reclaim(settings: &Settings, name: &str, bytes: u64) -> Result<(),
     })
 }
 
-/// Performs the steps until one fails.
+/// Performs the steps until one fails. The system files of an accepted version are written even then.
 pub(super) fn perform(
     settings: &Settings,
     request: &Activate,
@@ -237,6 +237,12 @@ pub(super) fn perform(
     for step in steps {
         if result.is_ok() || step == Step::RestartServices {
             result = result.and(perform_one(settings, request, found, step));
+        } else if let Step::RunUnits(copy) = step
+            && request.is_healthy
+        {
+            // The services must not start without their data, but the system files may be the way back to the cluster.
+            let copy = copy.map(|copy| store().installed(&request.name, &copy));
+            drop(system_files::run(request, copy.as_ref()));
         }
     }
     result

@@ -33,6 +33,11 @@ pub(super) fn are_owned_by(bundle: &str) -> bool {
         .map_or(true, |record| record.paths().next().is_some())
 }
 
+/// The bundles that have a record of system files.
+pub(super) fn owners() -> Result<Vec<String>, String> {
+    ledger().bundles()
+}
+
 /// Whether the bundle's last change has written all its files.
 pub(super) fn are_written(bundle: &str) -> bool {
     ledger()
@@ -249,7 +254,11 @@ pub(super) fn run(request: &Activate, copy: Option<&Installed>) -> Result<(), St
     if !request.is_healthy {
         derived.first_failure()?;
     }
-    let mut record = ledger().change(bundle, &derived.files, &|path| !derived.has(path), &should_run)?;
+    let changed = ledger().change(bundle, &derived.files, &|path| !derived.has(path), &should_run);
+    if changed.is_err() && request.is_healthy {
+        reload_after_failure(bundle);
+    }
+    let mut record = changed?;
     let done = derived.first_failure().and(reload(&mut record));
     if !has_files {
         // The originals are not the bundle's, so a unit that fails with them must not keep it installed.
@@ -280,9 +289,18 @@ pub(super) fn restore(copy: &Installed, sources: Option<&BTreeSet<String>>) -> R
     if !ledger().record(&copy.name)?.paths().any(|path| is_dropped(path)) {
         return Ok(());
     }
-    let mut record = ledger().change(&copy.name, &[], &is_dropped, &should_run)?;
+    let changed = ledger().change(&copy.name, &[], &is_dropped, &should_run);
+    let mut record = changed.inspect_err(|_| reload_after_failure(&copy.name))?;
     drop(reload(&mut record));
     ledger().save(&copy.name, &record)
+}
+
+/// Has the units read the files that did go back although another one has failed. Otherwise a firewall would keep the
+/// rules that cut the machine off. The stored record stays as it is, so the change is still retried.
+fn reload_after_failure(bundle: &str) {
+    if let Ok(mut record) = ledger().record(bundle) {
+        drop(reload(&mut record));
+    }
 }
 
 /// Has the units read the changed files. Those that fail, and that the files still name, stay in the record.
