@@ -75,6 +75,9 @@ pub struct KnownReplica {
     /// The public port or its load balancer, `host:port`. Empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub public_addr: String,
+    /// Whether the replica is a standby or a spare. It completes handshakes, but serves no node until it takes over.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub passive: bool,
 }
 
 /// The public part of the node's identity.

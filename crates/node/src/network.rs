@@ -355,6 +355,7 @@ mod tests {
             node_addr: "r1.example:7441".to_owned(),
             enrol_addr: String::new(),
             quic_addr: String::new(),
+            passive: false,
         });
         let is_shared = |address: &str| {
             let last = Some(Taken {

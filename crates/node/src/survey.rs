@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::config::options::Options;
 use crate::config::transport::Choice;
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, KnownReplica};
 use crate::identity::pair::PairMethod;
 use crate::network::{self, Ways};
 
@@ -136,7 +136,7 @@ pub async fn survey(data_dir: &Path, method: &PairMethod) -> Result<Vec<Row>> {
             {
                 Ways::read(data).use_addresses(&record.replicas);
             }
-            paired(data.as_ref(), data_dir)?
+            paired(data.as_ref(), data_dir, |_| true)?
         }
         (PairMethod::Ticket(text), endpoints) => (
             Ticket::parse(text).map_or(Trust::Any, Trust::Ticket),
@@ -187,7 +187,8 @@ pub(crate) async fn dial(data_dir: &Path, options: &Options) -> std::result::Res
     let prepare = || {
         let data = DataDir::open(data_dir)?;
         let choice = Choice::of(options.transport.as_ref(), data.config()?.transport.as_ref())?;
-        let (trust, listeners) = paired(Some(&data), data_dir)?;
+        // A machine that reaches only a standby or a spare is cut off.
+        let (trust, listeners) = paired(Some(&data), data_dir, |replica| !replica.passive)?;
         let mut streams = Vec::new();
         let mut datagrams = Vec::new();
         for (address, offset) in listeners {
@@ -241,7 +242,11 @@ fn unpaired(endpoints: &[String]) -> Result<Listeners> {
     Ok(listeners)
 }
 
-fn paired(data: Option<&DataDir>, dir: &Path) -> Result<(Trust, Listeners)> {
+fn paired(
+    data: Option<&DataDir>,
+    dir: &Path,
+    is_wanted: fn(&KnownReplica) -> bool,
+) -> Result<(Trust, Listeners)> {
     let found = match data {
         Some(data) => data.record()?.zip(data.credential()?),
         None => None,
@@ -255,7 +260,7 @@ fn paired(data: Option<&DataDir>, dir: &Path) -> Result<(Trust, Listeners)> {
         return Err(Error::new(Kind::Usage, "N1171", message, next));
     };
     let mut listeners = Vec::new();
-    for replica in &record.replicas {
+    for replica in record.replicas.iter().filter(|replica| is_wanted(replica)) {
         let own = [
             (&replica.quic_addr, QUIC_PORT),
             (&replica.node_addr, NODE_PORT),

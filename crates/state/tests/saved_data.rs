@@ -112,3 +112,46 @@ fn cancelled_restore_keeps_the_copies_and_lets_the_machine_save_again() {
     save(&mut world, "n0", "tuesday");
     assert_eq!(copies(&world, till), [digest("tuesday"), digest("monday")]);
 }
+
+#[test]
+fn restored_cluster_doubts_open_restores_and_repeated_replacements_until_an_admin_asks_again() {
+    let (mut world, [till, old_id, new_id]) = tills();
+    save(&mut world, "n0", "monday");
+    save(&mut world, "n1", "tuesday");
+    world.accept(operator("root"), command(&world, "request_restore", till));
+    let is_doubtful = |world: &World, id| {
+        saved_data::saved(&world.state, id, "shop")
+            .unwrap()
+            .restore
+            .unwrap()
+            .is_doubtful
+    };
+    assert!(!is_doubtful(&world, till));
+
+    crate::kit::backup::restore_held(&mut world);
+    let replace = ReplaceDevice {
+        old_id,
+        new_id,
+        reason: String::new(),
+    };
+    world.accept(operator("restored"), replace);
+    assert!(is_doubtful(&world, till) && is_doubtful(&world, new_id));
+    world.accept(operator("restored"), command(&world, "request_restore", till));
+    assert!(!is_doubtful(&world, till));
+}
+
+#[test]
+fn only_who_may_end_the_saving_removes_a_deployment_that_saves() {
+    let (mut world, _) = tills();
+    assert!(
+        world
+            .run(operator("ann"), change("remove", "shop"))
+            .reply
+            .is_err()
+    );
+    assert!(saved_data::schedule(&world.state, "shop").is_some());
+    let mut off = schedule();
+    off.schedule.every_ms = 0;
+    world.accept(operator("root"), off);
+    world.accept(operator("ann"), change("remove", "shop"));
+}

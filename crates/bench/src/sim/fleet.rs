@@ -68,6 +68,7 @@ impl Fleet {
             enrol_addr: cluster.enrol_address(id),
             quic_addr: cluster.quic_address(id),
             public_addr: String::new(),
+            passive: false,
         });
         let replicas = serde_json::to_string(&Vec::from_iter(replicas))?;
         let count = identities.len();

@@ -81,6 +81,8 @@ pub(crate) struct Progress {
 pub struct BlobCopies {
     /// The number of the cluster's blobs whose copies were read back, and have not changed since.
     pub copied: u64,
+    /// [`palyra_state::blobs::Totals::added`] when the pass began. It does not know the later blobs.
+    pub added: u64,
     /// Why some blobs were not copied.
     pub failure: Option<String>,
 }

@@ -23,4 +23,6 @@ pub struct Endpoint {
     pub quic_addr: String,
     /// The public port or its load balancer, `host:port`. Empty if there is none.
     pub public_addr: String,
+    /// Whether the replica is a standby or a spare, which serves no node.
+    pub is_passive: bool,
 }

@@ -364,6 +364,7 @@ async fn agent_stops_promptly_when_no_replica_is_reachable() {
         enrol_addr: String::new(),
         quic_addr: String::new(),
         public_addr: String::new(),
+        passive: false,
     };
     let mut node = Node::start(&[nobody], "");
     node.becomes(|status| !status.last_error.is_empty()).await;

@@ -271,6 +271,12 @@ async fn tend(context: &Context, bundle: &str, attempts: &mut Attempts) -> Optio
 async fn restore(context: &Context, bundle: &str, pending: PendingRestore) -> Result<(), String> {
     let id = pending.id.clone();
     if !runner_client::has_restored(bundle, &id).await? {
+        if pending.only_before_first_start {
+            return Err(format!(
+                "a restored cluster cannot tell whether a copy should replace the present data; run \
+                 `palyra data restore {bundle} NODE`, or add --cancel to keep them"
+            ));
+        }
         let copy = download(context, bundle, pending, QUIET).await?;
         drop(
             services::postponement(&context.data, Some(bundle))

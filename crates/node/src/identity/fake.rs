@@ -248,6 +248,7 @@ impl Replica {
             enrol_addr: String::new(),
             quic_addr: String::new(),
             public_addr: String::new(),
+            passive: false,
         }
     }
 
@@ -258,6 +259,7 @@ impl Replica {
             enrol_addr: String::new(),
             quic_addr: String::new(),
             public_addr: String::new(),
+            passive: false,
         }
     }
 }

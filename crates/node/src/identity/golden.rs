@@ -55,3 +55,11 @@ fn pending_pairing_from_an_earlier_release_is_rewritten_unchanged() {
     data.write_json("identity/pending.json", &pending, 0o600).unwrap();
     assert_eq!(written(&data, "identity/pending.json"), text);
 }
+
+#[test]
+fn passive_replica_keeps_its_format() {
+    let text = include_str!("../../tests/golden/passive-replica.json").trim_end();
+    let replica: crate::data_dir::KnownReplica = serde_json::from_str(text).unwrap();
+    assert!(replica.passive);
+    assert_eq!(serde_json::to_string(&replica).unwrap(), text);
+}

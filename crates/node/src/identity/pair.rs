@@ -569,6 +569,7 @@ pub(crate) fn replicas_of(trust: &wire::TrustBundle) -> Vec<KnownReplica> {
         enrol_addr: endpoint.enrol_addr.clone(),
         quic_addr: endpoint.quic_addr.clone(),
         public_addr: endpoint.public_addr.clone(),
+        passive: false,
     });
     known.collect()
 }

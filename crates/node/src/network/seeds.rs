@@ -42,6 +42,7 @@ fn at(address: &str, offset: u16) -> Result<KnownReplica> {
             enrol_addr: public_addr.clone(),
             quic_addr: String::new(),
             public_addr,
+            passive: false,
         });
     }
     let base = read.port().checked_sub(offset);
@@ -56,6 +57,7 @@ fn at(address: &str, offset: u16) -> Result<KnownReplica> {
         enrol_addr: at(ENROL_PORT),
         quic_addr: at(QUIC_PORT),
         public_addr,
+        passive: false,
     })
 }
 

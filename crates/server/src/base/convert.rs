@@ -15,6 +15,7 @@ pub(crate) fn node_endpoints(endpoints: Vec<Endpoint>) -> Vec<node::NodeEndpoint
             enrol_addr: endpoint.enrol_addr,
             quic_addr: endpoint.quic_addr,
             public_addr: endpoint.public_addr,
+            passive: endpoint.is_passive,
         })
         .collect()
 }

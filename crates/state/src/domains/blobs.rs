@@ -184,6 +184,9 @@ pub struct Totals {
     /// The lifetime of uploads that an admin has set, in milliseconds.
     #[prost(uint64, optional, tag = "8")]
     pub upload_ttl_ms: Option<u64>,
+    /// How many blobs were added since feature level 7. It changes even if a new blob displaces one of the same size.
+    #[prost(uint64, tag = "9")]
+    pub added: u64,
 }
 
 impl Totals {

@@ -14,7 +14,9 @@ use bytes::Bytes;
 use palyra_types::rights::Permission;
 use palyra_types::rights::areas::SECRETS;
 use palyra_types::rights::permissions::CONFIGURE;
-pub(crate) use rules::{add_copy, apply, check_replacement, check_upload, common_bundle, forget, hand_over};
+pub(crate) use rules::{
+    add_copy, apply, check_replacement, check_upload, common_bundle, forget, hand_over, on_deployment_removed,
+};
 
 pub use crate::commands::saved_data::{Action, Command};
 use crate::deployments::{self, Deployment};
@@ -78,6 +80,10 @@ pub struct Restore {
     /// The log index of the entry that asked for it.
     #[prost(uint64, tag = "2")]
     pub index: u64,
+    /// Whether the cluster may be behind the machine, because it was itself restored. A machine that already runs the
+    /// bundle then keeps its data, until an admin repeats or cancels the restore.
+    #[prost(bool, tag = "3")]
+    pub is_doubtful: bool,
 }
 
 impl Restore {

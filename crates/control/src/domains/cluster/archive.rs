@@ -251,8 +251,10 @@ impl Control {
         }
         if schedule.blobs {
             let copies = archive.blobs.lock().clone();
-            status.blobs = self.replica().look(|state| blobs::totals(state).blobs);
-            status.blobs_copied = copies.copied.min(status.blobs);
+            let totals = self.replica().look(|state| blobs::totals(state));
+            let unseen = totals.added.saturating_sub(copies.added);
+            status.blobs = totals.blobs;
+            status.blobs_copied = copies.copied.min(totals.blobs.saturating_sub(unseen));
             if let Some(cause) = copies.failure
                 && status.problem.is_empty()
             {

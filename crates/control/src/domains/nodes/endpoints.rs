@@ -79,6 +79,7 @@ impl Control {
             .into_iter()
             .map(|replica| Endpoint {
                 replica_id: replica.id,
+                is_passive: replica.is_passive(),
                 node_addr: replica.addresses.node,
                 enrol_addr: replica.addresses.enrol,
                 quic_addr: replica.addresses.quic,

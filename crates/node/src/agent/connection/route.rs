@@ -230,6 +230,7 @@ mod tests {
             enrol_addr: String::new(),
             quic_addr: String::new(),
             public_addr: String::new(),
+            passive: false,
         }
     }
 

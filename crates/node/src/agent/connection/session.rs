@@ -435,6 +435,7 @@ pub(crate) fn known(endpoints: &[wire::NodeEndpoint]) -> Vec<KnownReplica> {
         enrol_addr: endpoint.enrol_addr.clone(),
         quic_addr: endpoint.quic_addr.clone(),
         public_addr: endpoint.public_addr.clone(),
+        passive: endpoint.passive,
     });
     known.collect()
 }

@@ -83,6 +83,7 @@ async fn repeat_passes(control: &Control, replica: &Replica, schedule: &Schedule
         let began = Instant::now();
         // It stays 0 if the store cannot be listed.
         copies.copied = 0;
+        copies.added = seen.0.added;
         let outcome = match Pass::begin(control, replica, schedule, data_dir).await {
             Ok(pass) => {
                 pass.run(control, &mut copies, &mut intact, || inputs() != seen)

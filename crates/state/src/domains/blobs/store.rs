@@ -95,6 +95,9 @@ fn count(txn: &mut Txn<'_>, it: &Reference, size: u64, step: i64) -> u64 {
         sums.blobs = moved(sums.blobs, 1);
         sums.stored_bytes = moved(sums.stored_bytes, size);
     }
+    if before.is_none() && crate::cluster::has(txn, crate::Feature::Archive) {
+        sums.added += 1;
+    }
     match after.references {
         0 => txn.delete(&BLOBS, it.digest),
         _ => txn.put(&BLOBS, it.digest, &after),

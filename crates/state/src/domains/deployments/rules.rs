@@ -31,7 +31,8 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
             retry(txn, &found, &command.reason, command.policy_decision.as_deref())
         }
         Action::Remove(command) => {
-            find(txn, &command.name, &command.reason).map(|found| remove(txn, &found, &command.reason))
+            let found = find(txn, &command.name, &command.reason)?;
+            remove(txn, &found, &command.reason)
         }
     }?;
     let count = u32::from(txn.has_news());
@@ -497,7 +498,8 @@ fn retry(
         .try_for_each(|rollout| rollouts::retry_standing(txn, rollout.id, reason).map(drop))
 }
 
-fn remove(txn: &mut Txn<'_>, deployment: &Deployment, reason: &str) {
+fn remove(txn: &mut Txn<'_>, deployment: &Deployment, reason: &str) -> Result<(), Reject> {
+    crate::saved_data::on_deployment_removed(txn, &deployment.name)?;
     for rollout in deployment.rollouts(txn) {
         rollouts::expire_for(txn, rollout.id, "its deployment was removed");
     }
@@ -507,15 +509,13 @@ fn remove(txn: &mut Txn<'_>, deployment: &Deployment, reason: &str) {
         txn.delete(&REVISIONS, (Text(&deployment.name), number));
     }
     txn.delete(&DEPLOYMENTS, deployment.name.as_str());
-    if crate::saved_data::schedule(txn, &deployment.name).is_some() {
-        txn.delete(&crate::tables::SAVE_SCHEDULES, deployment.name.as_str());
-    }
     ownership::release(txn, ownership::Kind::Deployment, &deployment.name);
     txn.emit(
         "deployment.removed",
         &deployment.name,
         [("reason", reason.to_owned())],
     );
+    Ok(())
 }
 
 /// Pauses every deployment, because machines may have got newer revisions since the backup.

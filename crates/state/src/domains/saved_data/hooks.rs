@@ -24,7 +24,7 @@ pub(crate) const EXTRA: Extra = Extra {
     class: |noun, _| (noun == "data").then_some(Class::Audit),
     unjournaled: &[],
     invariants,
-    on_restore: |_, _| {},
+    on_restore: super::rules::on_restore,
     on_time_reset: |txn, fix| {
         txn.change_all(&SAVE_SCHEDULES, |schedule| fix.fields([&mut schedule.since]));
         txn.change_all(&SAVED_DATA, |record| {

@@ -114,10 +114,11 @@ fn set_schedule(txn: &mut Txn<'_>, command: &SetSchedule) -> Result<(), Reject> 
     Ok(())
 }
 
-fn open_restore(txn: &mut Txn<'_>, mut record: Saved, digest: Digest) {
+fn open_restore(txn: &mut Txn<'_>, mut record: Saved, digest: Digest, is_doubtful: bool) {
     record.restore = Some(Restore {
         digest,
         index: txn.index,
+        is_doubtful,
     });
     store(txn, &record);
     let detail = [("bundle", record.bundle), ("digest", digest.to_string())];
@@ -139,7 +140,7 @@ fn request_restore(txn: &mut Txn<'_>, command: &RequestRestore) -> Result<(), Re
     } else if record.copy(command.digest).is_none() {
         return Err(no_copy(txn, command.device_id, &command.bundle));
     }
-    open_restore(txn, record, command.digest);
+    open_restore(txn, record, command.digest, false);
     Ok(())
 }
 
@@ -264,15 +265,36 @@ pub(crate) fn common_bundle(r: &dyn Read, old_id: Id, new_id: Id) -> Option<Stri
 
 /// Gives the copies of a replaced machine to its successor, and has it restore the newest.
 pub(crate) fn hand_over(txn: &mut Txn<'_>, old_id: Id, new_id: Id) {
+    // A held cluster may be repeating a replacement, after which the new machine has gone on working.
+    let is_doubtful = crate::backup::hold(txn).is_some();
     for mut record in of_device(txn, old_id) {
         txn.delete(&SAVED_DATA, (old_id, Text(&record.bundle)));
         record.device_id = new_id;
         // An admin may have chosen an older copy for the old machine.
         let chosen = record.restore.map(|restore| restore.digest);
         if let Some(digest) = chosen.or(record.copies.first().map(|newest| newest.digest)) {
-            open_restore(txn, record, digest);
+            open_restore(txn, record, digest, is_doubtful);
         }
     }
+}
+
+/// Marks the open restores of a restored cluster as doubtful, because the lost cluster may have ended them.
+pub(super) fn on_restore(txn: &mut Txn<'_>, _: &str) {
+    txn.change_all(&SAVED_DATA, |record| {
+        if let Some(restore) = &mut record.restore {
+            restore.is_doubtful = true;
+        }
+    });
+}
+
+/// Ends the saving of a deployment that is being removed. That needs the same right as `palyra data save --off`.
+pub(crate) fn on_deployment_removed(txn: &mut Txn<'_>, name: &str) -> Result<(), Reject> {
+    if schedule(txn, name).is_some() {
+        crate::rights::require(txn, txn.actor, RIGHT)?;
+        txn.delete(&SAVE_SCHEDULES, name);
+        txn.emit("data.unscheduled", name, []);
+    }
+    Ok(())
 }
 
 /// Deletes the copies of a purged device.

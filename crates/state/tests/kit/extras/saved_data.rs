@@ -102,6 +102,7 @@ fn samples(all: &mut Samples) {
     let restore = Restore {
         digest: digest("a"),
         index: 3,
+        is_doubtful: false,
     };
     let record = Saved {
         device_id: id(1),
@@ -116,6 +117,11 @@ fn samples(all: &mut Samples) {
         restore: Some(restore),
     };
     add(all, "record.saved_data", &record);
+    let doubtful = Restore {
+        is_doubtful: true,
+        ..restore
+    };
+    add(all, "shape.doubtful_restore", &doubtful);
     let stored = Schedule {
         since: 4,
         ..schedule().schedule

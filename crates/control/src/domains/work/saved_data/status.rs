@@ -69,6 +69,15 @@ pub(super) fn schedule_info(schedule: &Schedule) -> wire::SaveSchedule {
     }
 }
 
+/// Like [`schedule_info`], but without the name of a deployment that the caller cannot see.
+fn visible_schedule_info(view: &dyn Read, schedule: &Schedule) -> wire::SaveSchedule {
+    let mut info = schedule_info(schedule);
+    if palyra_state::deployments::deployment(view, &schedule.deployment).is_none() {
+        info.deployment.clear();
+    }
+    info
+}
+
 /// The warning of a deployment with machines whose data would not survive them. `selected` has its machines.
 pub(crate) fn warning(
     view: &dyn Read,
@@ -138,7 +147,7 @@ fn describe(view: &dyn Read, record: &Saved, schedule: Option<&Schedule>, now: u
         state: state.name(),
         cause: cause(view, record, state),
         copies: copies.collect(),
-        schedule: schedule.map(schedule_info),
+        schedule: schedule.map(|schedule| visible_schedule_info(view, schedule)),
     }
 }
 
@@ -180,7 +189,8 @@ fn list_page(
     let bundle = bundle.map(bundle_named).transpose()?;
     let after = page_start(request.page.as_ref())?;
     let limit = page_size(request.page.as_ref());
-    let mut schedules = saved_data::schedules(view);
+    // A deployment that a team cannot see may save the data of its machines.
+    let mut schedules = saved_data::schedules(view.whole());
     schedules.retain(|(_, deployment)| bundle.as_ref().is_none_or(|bundle| deployment.bundle == *bundle));
     let ids: BTreeSet<Id> = match request.node.trim() {
         "" => {

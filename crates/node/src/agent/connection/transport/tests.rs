@@ -11,6 +11,7 @@ fn replica(quic_addr: &str) -> KnownReplica {
         enrol_addr: String::new(),
         quic_addr: quic_addr.to_owned(),
         public_addr: String::new(),
+        passive: false,
     }
 }
 
