@@ -1,0 +1,109 @@
+# shellcheck shell=bash disable=SC2154,SC2016
+# Saved data together with other features, on till-2: docs/guides/saved-data.md.
+
+sales_of() { echo "/var/lib/private/palyra-apps/$1.till/sales"; } # sales_of BUNDLE
+has_state() { says "^till-2  *$1  *$2" palyra data ls "$1" "${@:3}"; } # has_state BUNDLE STATE [OPTION...]
+newest_copy() { palyra data describe "$1" till-2 -o json | field "$2"; } # newest_copy BUNDLE FIELD
+
+# deploy_saver BUNDLE DEPLOYMENT OPTION...: deploys a service with data, and saves them with these options.
+deploy_saver() {
+    mkdir "$1"
+    push "$1" 1 <<'END'
+trial.healthy_for = "1s"
+[[service]]
+name = "till"
+program = "sh"
+args = ["-c", "cd $STATE_DIRECTORY; [ -e sales ] || echo older >sales; exec sleep infinity"]
+save = { paths = ["sales"], method = "lock" }
+END
+    says '1 of 1 current' palyra deployment set "$2" --bundle "$1@1" -l site=oslo --yes
+    says 'saves every' palyra data save "$2" "${@:3}"
+    # An agent asks for its schedule at its start, and otherwise only after a pause.
+    on till-2 'systemctl restart palyra-node'
+    await 120 "the first copy" has_state "$1" ok
+}
+remove_saver() { # remove_saver BUNDLE DEPLOYMENT
+    says '' palyra deployment rm "$2" --yes
+    says '1 of 1 succeeded' palyra bundle uninstall "$1" --node till-2 --yes
+    says removed palyra data rm "$1" till-2 --yes
+}
+
+has_other_copy() { local now; now=$(newest_copy "$1" digest) && [ "$now" != "$2" ]; } # has_other_copy BUNDLE DIGEST
+# misses_nothing INDEX: the store has the log up to this index, and every blob of the state at its end.
+misses_nothing() {
+    palyra backup restore "$run/store" --log "$run/store" --kek kek.key --dry-run >dry-run.out 2>&1 &&
+        lacks '^missing' cat dry-run.out &&
+        [ "$(sed -n 's/^state of .*index \([0-9]*\).*/\1/p' dry-run.out)" -ge "$1" ]
+}
+
+# A copy that displaces one of the same size changes neither the number of blobs nor their bytes.
+archived_copies() {
+    local digest size earlier equal=0 until=$((SECONDS + 180))
+    deploy_saver acme-stock stock --every 10s --keep 1
+    mkdir store
+    says 'archived up to index' palyra backup schedule --every 1h --to "$run/store" --log --blobs
+    await 60 "the first blobs" says ' \([1-9][0-9]*\) of \1 copied' palyra backup status
+    size=$(newest_copy acme-stock size)
+    while [ $equal -lt 3 ]; do
+        [ $SECONDS -lt $until ] || die "the copies do not keep their size"
+        digest=$(newest_copy acme-stock digest) earlier=$size
+        await 60 "another copy" has_other_copy acme-stock "$digest"
+        size=$(newest_copy acme-stock size)
+        if [ "$size" = "$earlier" ]; then equal=$((equal + 1)); else equal=0; fi
+    done
+    await 60 "the copy in the store" misses_nothing "$(palyra journal --last 1 -o json | field index)"
+    says '' palyra backup schedule --off
+    remove_saver acme-stock stock
+    echo "after three copies of the same size, the store still had all that a restore needs"
+}
+
+team_view() {
+    says '' palyra team assign north till-2
+    says '' palyra operator add kim --role operator --team north --out kim.json
+    says '' palyra context add kim --credential kim.json
+    says '' palyra context use local
+    deploy_saver acme-prices whole-fleet --every 1h
+    says whole-fleet palyra data ls -o json
+    lacks whole-fleet palyra deployment ls --context kim
+    has_state acme-prices ok --context kim
+    lacks whole-fleet palyra data ls --context kim
+    lacks whole-fleet palyra data ls --context kim -o json
+    says 'every 1h' palyra data describe acme-prices till-2 --context kim
+    lacks whole-fleet palyra data describe acme-prices till-2 --context kim
+    remove_saver acme-prices whole-fleet
+    echo "a team saw that its machine's data are saved, but not the name of the fleet's deployment"
+}
+
+has_judged_restore() { has_state acme-sales ok || has_state acme-sales 'restoring .*is suspended'; }
+
+# The backup has an open restore, which the lost cluster has cancelled.
+held_restore() {
+    local number sales
+    sales=$(sales_of acme-sales)
+    deploy_saver acme-sales sales --every 1h
+    on till-2 'systemctl stop palyra-node'
+    says requested palyra data restore acme-sales till-2 --yes
+    says '' palyra backup save open.backup
+    says cancelled palyra data restore acme-sales till-2 --cancel --yes
+    on till-2 "echo newer >$sales; systemctl start palyra-node"
+    await_job till-2
+
+    for number in 3 2 1; do stop r$number; done
+    says '^held' palyra backup restore open.backup --kek kek.key --data-dir new --name r1 --listen-host "$host" \
+        --base-port "$base" --hold --use
+    # With the copy's bytes, nothing else keeps the machine from restoring it.
+    mv r1/blobs new/ && rm -r r1 && mv new r1
+    start_replica 1
+    await 60 "the held cluster" has_state acme-sales restoring
+    says '' palyra cluster open --yes
+    await_job till-2
+    await 120 "the machine's answer" has_judged_restore
+    says '^newer$' on till-2 "cat $sales"
+    has_state acme-sales 'restoring .*a restore is suspended.*--cancel'
+
+    says cancelled palyra data restore acme-sales till-2 --cancel --yes
+    await 120 "the end of the restore" has_state acme-sales ok
+    await 120 "the end of the failure" lacks 'is suspended' palyra data ls
+    says '^newer$' on till-2 "cat $sales"
+    echo "a restored cluster did not repeat a cancelled restore of data, gave the cause, and let an admin end it"
+}
