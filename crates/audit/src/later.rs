@@ -262,8 +262,8 @@ fn meaning(row: &Row) -> Meaning {
 
 fn meaning_for_saved_data(verb: &str) -> Meaning {
     Meaning::NeedsReview(match verb {
-        "restore_requested" => return Meaning::Harmless,
-        "restored" | "restore_cancelled" => "cancel the restores that wait again; see `palyra data ls`",
+        "restore_requested" | "restore_suspended" => return Meaning::Harmless,
+        "restored" | "restore_cancelled" => "cancel the restores that are open again; see `palyra data ls`",
         "removed" => "delete these copies again: palyra data rm BUNDLE NODE",
         "scheduled" | "unscheduled" => "set these schedules for saving data again",
         _ => UNKNOWN_ACTION,

@@ -1,13 +1,16 @@
 //! Tests that each kind of record stops when its creator loses access in any way, and only then.
 
+mod records;
+
 use std::collections::BTreeSet;
 
 use palyra_state::access::{self, CompanySignIn, CreateToken, RevokeToken, Role};
-use palyra_state::approvals::{self, GrantState};
+use palyra_state::approvals;
 use palyra_state::rights::{self, Kind};
 use palyra_state::tasks::Kind as Step;
-use palyra_state::{Actor, Applied, Command, Reply, cluster, dispatch, limits, pairing, runs, tasks};
+use palyra_state::{Actor, Applied, Command, Reply, cluster, dispatch, limits, runs, tasks};
 
+pub(crate) use self::records::{is_live, make};
 use crate::kit::schedules::{self as tick, tick};
 use crate::kit::{self, World, commands, operator, replica};
 use crate::script::parse;
@@ -53,117 +56,6 @@ fn set_schedule(world: &mut World, by: Actor) {
 fn schedule_verb(world: &mut World, by: Actor, verb: &str) -> Applied {
     let command = tick::command(world, verb, "n0");
     world.run(by, command)
-}
-
-/// Resumes a rollout or schedule that bob has made and paused, and returns its id.
-fn resume(world: &mut World, by: Actor, kind: Kind) -> String {
-    let id = make(world, "bob", kind);
-    for (actor, verb) in [
-        (Actor::System, "enlist"),
-        (operator("bob"), "pause"),
-        (by, "resume"),
-    ] {
-        let command = match kind {
-            Kind::Rollout => kit::rollouts::command(world, verb),
-            _ if verb == "enlist" => continue,
-            _ => tick::command(world, verb, "n0"),
-        };
-        world.accept(actor, command);
-    }
-    id
-}
-
-/// Creates one record of this kind as `who`, and returns its id.
-pub(crate) fn make(world: &mut World, who: &str, kind: Kind) -> String {
-    let by = actor(world, who);
-    let script = match kind {
-        Kind::JoinToken => "ME cluster.mint_join_token token=it name=r4",
-        Kind::PairingCode => "ME pairing.mint_code code=it method=ticket",
-        Kind::EnrolmentKey => "ME pairing.create_key key=it",
-        Kind::PairingRequest => {
-            run(world, &format!("{who} pairing.mint_code code=code method=ticket"));
-            let prove = commands::prove(world, "it", "code", None, "n1");
-            world.accept(replica(1), prove);
-            ""
-        }
-        Kind::Schedule => {
-            set_schedule(world, by);
-            return "tick".to_owned();
-        }
-        Kind::Receiver => {
-            world.accept(by, kit::notify::set("ops"));
-            return "ops".to_owned();
-        }
-        Kind::Silence => "ME health.silence",
-        Kind::Connection => "ME ports.open",
-        Kind::PortAccess => "root ports.guard\n ME ports.request_access",
-        Kind::Grant => "ME approvals.create_grant grant=it run=run tool=sum approval=asked",
-        Kind::Job => "ME dispatch.submit id=it device=n0 capability=echo timeout=86400000",
-        Kind::Run => {
-            "ME approvals.create_grant grant=grant run=it tool=sum approval=asked
-             bob approvals.decide approval=asked say=allow
-             ME leases.start_run run=it tool=sum"
-        }
-        Kind::Occurrence => {
-            set_schedule(world, operator("bob"));
-            schedule_verb(world, by, "trigger").reply.unwrap();
-            return format!("tick@{}", tick(world).waiting[0].at);
-        }
-        Kind::Task => {
-            world.accept(by, kit::tasks::start(world));
-            return kit::tasks::newest(world).id.to_string();
-        }
-        Kind::Rollout => {
-            let start = kit::rollouts::command(world, "start");
-            world.accept(by, start);
-            return kit::rollouts::newest(world).id.to_string();
-        }
-        Kind::Resumption => return resume(world, by, Kind::Rollout),
-        Kind::ResumedSchedule => return resume(world, by, Kind::Schedule),
-        Kind::Extension => "bob pairing.create_key key=it\n ME pairing.extend_key key=it",
-        Kind::Decision => {
-            "bob approvals.create_grant grant=grant run=run tool=sum approval=it
-             ME approvals.decide approval=it say=allow scope=timeboxed"
-        }
-    };
-    for line in script.lines() {
-        run(world, &line.replace("ME", who));
-    }
-    world.id("it").to_string()
-}
-
-/// Whether the record that [`make`] created can still start work. It checks the record itself, not the rights table.
-pub(crate) fn is_live(world: &mut World, kind: Kind) -> bool {
-    let (id, grant) = (world.id("it"), world.id("grant"));
-    let (state, now) = (&world.state, world.at);
-    let grant_status = |id| approvals::grant_status(state, &approvals::grant(state, id).unwrap(), now);
-    match kind {
-        Kind::JoinToken => {
-            let mut trial = world.clone();
-            let allocate = commands::allocate(&mut trial, "it", "r4");
-            trial.run(replica(1), allocate).reply.is_ok()
-        }
-        Kind::PairingCode => !pairing::open_codes(state, now).is_empty(),
-        Kind::EnrolmentKey | Kind::Extension => {
-            pairing::key(state, id).unwrap().status(now) == pairing::KeyStatus::Active
-        }
-        Kind::PairingRequest => !pairing::pending(state, now).is_empty(),
-        Kind::Schedule | Kind::ResumedSchedule => tick(world).paused.is_empty(),
-        Kind::Silence => !palyra_state::health::silences(state, now).is_empty(),
-        Kind::Connection => !palyra_state::ports::connection(state, id).unwrap().is_revoked,
-        Kind::PortAccess => {
-            approvals::approval(state, id).unwrap().state() == approvals::ApprovalState::Pending
-        }
-        Kind::Receiver => kit::notify::ops(world).is_active(),
-        Kind::Grant => grant_status(id) == GrantState::Pending,
-        Kind::Job => !dispatch::dispatch(state, id).unwrap().state().is_terminal(),
-        Kind::Run => !runs::run(state, id).unwrap().state().is_terminal(),
-        Kind::Occurrence => !tick(world).waiting.is_empty(),
-        Kind::Task => kit::tasks::newest(world).is_open(),
-        Kind::Rollout => kit::rollouts::newest(world).state().is_open(),
-        Kind::Resumption => kit::rollouts::newest(world).state() == palyra_state::rollouts::State::Running,
-        Kind::Decision => grant_status(grant) == GrantState::Active,
-    }
 }
 
 pub(crate) fn listed(applied: &Applied) -> Vec<(Kind, String)> {
@@ -363,6 +255,7 @@ fn demoting_an_admin_stops_only_the_work_that_needs_the_admin_role() {
                 | Kind::Occurrence
                 | Kind::Receiver
                 | Kind::Connection
+                | Kind::DataRestore
                 | Kind::Resumption
                 | Kind::Extension
                 | Kind::ResumedSchedule

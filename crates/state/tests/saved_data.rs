@@ -114,19 +114,19 @@ fn cancelled_restore_keeps_the_copies_and_lets_the_machine_save_again() {
 }
 
 #[test]
-fn restored_cluster_doubts_open_restores_and_repeated_replacements_until_an_admin_asks_again() {
+fn restored_cluster_suspends_open_restores_and_repeated_replacements_until_an_admin_asks_again() {
     let (mut world, [till, old_id, new_id]) = tills();
     save(&mut world, "n0", "monday");
     save(&mut world, "n1", "tuesday");
     world.accept(operator("root"), command(&world, "request_restore", till));
-    let is_doubtful = |world: &World, id| {
+    let is_suspended = |world: &World, id| {
         saved_data::saved(&world.state, id, "shop")
             .unwrap()
             .restore
             .unwrap()
-            .is_doubtful
+            .is_suspended
     };
-    assert!(!is_doubtful(&world, till));
+    assert!(!is_suspended(&world, till));
 
     crate::kit::backup::restore_held(&mut world);
     let replace = ReplaceDevice {
@@ -135,9 +135,9 @@ fn restored_cluster_doubts_open_restores_and_repeated_replacements_until_an_admi
         reason: String::new(),
     };
     world.accept(operator("restored"), replace);
-    assert!(is_doubtful(&world, till) && is_doubtful(&world, new_id));
+    assert!(is_suspended(&world, till) && is_suspended(&world, new_id));
     world.accept(operator("restored"), command(&world, "request_restore", till));
-    assert!(!is_doubtful(&world, till));
+    assert!(!is_suspended(&world, till));
 }
 
 #[test]

@@ -133,16 +133,20 @@ const ITEMS: &[Field<SavedData>] = &[
 ];
 
 fn schedule_text(schedule: Option<&SaveSchedule>) -> String {
-    match schedule.filter(|schedule| schedule.every_ms > 0) {
-        None => "none".to_owned(),
-        Some(schedule) => format!(
-            "{} saves every {}, and keeps {} of up to {}",
-            schedule.deployment,
-            duration(schedule.every_ms),
-            schedule.keep,
-            size_text(schedule.max_bytes)
-        ),
-    }
+    let Some(schedule) = schedule.filter(|schedule| schedule.every_ms > 0) else {
+        return "none".to_owned();
+    };
+    // A team does not get the name of a deployment that it cannot see.
+    let deployment = match schedule.deployment.as_str() {
+        "" => "a deployment of the cluster",
+        name => name,
+    };
+    format!(
+        "{deployment} saves every {}, and keeps {} of up to {}",
+        duration(schedule.every_ms),
+        schedule.keep,
+        size_text(schedule.max_bytes)
+    )
 }
 
 /// Runs a subcommand of `palyra data`.

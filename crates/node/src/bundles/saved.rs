@@ -273,8 +273,8 @@ async fn restore(context: &Context, bundle: &str, pending: PendingRestore) -> Re
     if !runner_client::has_restored(bundle, &id).await? {
         if pending.only_before_first_start {
             return Err(format!(
-                "a restored cluster cannot tell whether a copy should replace the present data; run \
-                 `palyra data restore {bundle} NODE`, or add --cancel to keep them"
+                "a restore is suspended, because the cluster was restored or its requester has lost access; run \
+                 `palyra data restore {bundle} NODE`, or add --cancel to keep the present data"
             ));
         }
         let copy = download(context, bundle, pending, QUIET).await?;

@@ -15,7 +15,8 @@ use palyra_types::rights::Permission;
 use palyra_types::rights::areas::SECRETS;
 use palyra_types::rights::permissions::CONFIGURE;
 pub(crate) use rules::{
-    add_copy, apply, check_replacement, check_upload, common_bundle, forget, hand_over, on_deployment_removed,
+    add_copy, apply, check_replacement, check_upload, common_bundle, forget, hand_over,
+    on_deployment_removed, suspend_restore,
 };
 
 pub use crate::commands::saved_data::{Action, Command};
@@ -80,10 +81,10 @@ pub struct Restore {
     /// The log index of the entry that asked for it.
     #[prost(uint64, tag = "2")]
     pub index: u64,
-    /// Whether the cluster may be behind the machine, because it was itself restored. A machine that already runs the
-    /// bundle then keeps its data, until an admin repeats or cancels the restore.
+    /// Set if the cluster was itself restored, or if the requester has lost the right. A machine that already runs the
+    /// bundle then keeps its data, until an admin repeats or cancels the restore. A new machine still needs the copy.
     #[prost(bool, tag = "3")]
-    pub is_doubtful: bool,
+    pub is_suspended: bool,
 }
 
 impl Restore {
@@ -112,6 +113,12 @@ pub struct Saved {
 }
 
 impl Saved {
+    /// The id under which [`crate::rights`] records who has asked for the open restore.
+    #[must_use]
+    pub fn origin_id(&self) -> String {
+        format!("{}/{}", self.device_id, self.bundle)
+    }
+
     /// The copy with this digest.
     #[must_use]
     pub fn copy(&self, digest: Digest) -> Option<&SavedCopy> {

@@ -156,7 +156,7 @@ impl Control {
                 id: restore.id(),
                 file: Some(file_of(&bundle, copy)),
                 key: self.data_key(&view, copy.saved_by, &bundle)?,
-                only_before_first_start: restore.is_doubtful,
+                only_before_first_start: restore.is_suspended,
             });
         }
         if let Some(schedule) = saved_data::schedule_for(&view, device_id, &bundle) {

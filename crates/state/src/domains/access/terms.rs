@@ -40,7 +40,7 @@ impl Terms {
     }
 }
 
-/// Takes the [`ExpiryStep`] that is due for an operator, if there is one. Actor: the leader. Reply: `Done` or `Stopped`.
+/// Takes the [`ExpiryStep`] that is due for an operator, if any. Actor: the leader. Reply: `Done` or `Stopped`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ExpireOperator {
     /// The operator's name.
@@ -51,7 +51,8 @@ pub struct ExpireOperator {
 /// A consequence of an operator's expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpiryStep {
-    /// Only the operator's work stops. A jump of log time delays the removal, which correcting the clock could not undo.
+    /// Only the operator's work stops. A jump of log time delays the removal, because correcting the clock could not
+    /// undo that.
     StopWork,
     /// The operator is removed, which also stops their work.
     Remove,
@@ -72,8 +73,8 @@ impl Operator {
         Ok(())
     }
 
-    /// What the leader must do now about the operator's expiry. A held cluster does nothing, because its backup may lack
-    /// an extension, and it starts no work anyway.
+    /// What the leader must do now about the operator's expiry. A held cluster does nothing, because its backup may
+    /// lack an extension, and it starts no work anyway.
     #[must_use]
     pub fn due_expiry_step(&self, r: &dyn Read, now: u64) -> Option<ExpiryStep> {
         let has_expired = self.status() == OperatorStatus::Active && self.check_access(now).is_err();

@@ -11,7 +11,7 @@ use crate::policy::{self, Principal};
 use crate::read::Read;
 use crate::runs::{self, RunState};
 use crate::txn::Txn;
-use crate::{Command, cluster, dispatch, ports, schedules, tables, tasks};
+use crate::{Command, cluster, dispatch, ports, saved_data, schedules, tables, tasks};
 
 /// A kind of record that can act after the request that created it has returned.
 ///
@@ -63,6 +63,8 @@ pub enum Kind {
     Connection = 17,
     /// An approval of connections that is pending or in effect. Its origin is the requester.
     PortAccess = 18,
+    /// An open restore of saved data that an admin has asked for. Its id is `DEVICE/BUNDLE`.
+    DataRestore = 19,
 }
 
 named!(Kind);
@@ -86,6 +88,7 @@ impl Kind {
             Kind::Connection => ("closed", Role::Operator),
             Kind::PortAccess => ("withdrawn", Role::Operator),
             Kind::Receiver => ("paused", Role::Admin),
+            Kind::DataRestore => ("suspended", Role::Admin),
             Kind::Resumption | Kind::ResumedSchedule => ("paused", Role::Operator),
             Kind::Extension => ("suspended", Role::Operator),
         }
@@ -180,6 +183,7 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
         Kind::Silence => open_silences(r, now),
         Kind::Connection => open_connections(r),
         Kind::PortAccess => open_access(r),
+        Kind::DataRestore => open_restores(r),
         Kind::Receiver => open_receivers(r),
         Kind::ResumedSchedule => continued(r, Kind::Schedule, now),
         Kind::Resumption => continued(r, Kind::Rollout, now),
@@ -290,6 +294,20 @@ fn open_access(r: &dyn Read) -> Vec<Open> {
         .collect()
 }
 
+/// The restore of a replacement has no origin, because it only gives the new machine the data of the old one.
+fn open_restores(r: &dyn Read) -> Vec<Open> {
+    let mut all = Vec::new();
+    for record in saved_data::all(r) {
+        let id = record.origin_id();
+        if let Some(restore) = record.restore
+            && let Some(origin) = super::origin(r, Kind::DataRestore, &id)
+        {
+            all.push(Open::new(id, &origin.operator, 0, !restore.is_suspended));
+        }
+    }
+    all
+}
+
 fn open_receivers(r: &dyn Read) -> Vec<Open> {
     let all = tables::RECEIVERS.list(r, (), usize::MAX).into_iter();
     all.map(|it| Open::new(&it.name, &it.owner, it.set_at, it.is_active()))
@@ -361,6 +379,7 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
         Kind::Silence => crate::health::end(txn, id?, reason),
         Kind::Connection => ports::revoke(txn, id?),
         Kind::PortAccess => approvals::withdraw_access(txn, id?, reason),
+        Kind::DataRestore => saved_data::suspend_restore(txn, name, reason),
         Kind::Receiver => crate::extras::stop(txn, kind, name, reason),
         Kind::Task => tasks::fail(txn, id?, reason),
         Kind::Decision => match name.strip_prefix(APPROVED_RUN) {

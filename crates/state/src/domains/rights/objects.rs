@@ -105,6 +105,7 @@ pub(super) fn check_record(r: &dyn Read, rights: &Rights, kind: Kind, name: &str
         Kind::Rollout | Kind::Resumption => objects.rollout(id),
         Kind::Receiver => objects.need(CONFIGURE.on(areas::RECEIVERS)),
         Kind::Silence => objects.need(MAINTAIN),
+        Kind::DataRestore => objects.need(crate::saved_data::RIGHT),
         Kind::Connection => objects.connection(id),
         Kind::PortAccess => {
             let access = approvals::approval(r, id).and_then(|approval| approval.access);

@@ -17,6 +17,7 @@ pub(crate) const EXTRA: Extra = Extra {
         operators("data.removed", &[]),
         operators("data.restore_cancelled", &[]),
         operators("data.restore_requested", &["digest"]),
+        operators("data.restore_suspended", &[]),
         operators("data.restored", &["digest"]),
         operators("data.scheduled", &[]),
         operators("data.unscheduled", &[]),

@@ -9,6 +9,7 @@ use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
+use crate::rights::{self, Kind};
 use crate::shares::Pool;
 use crate::tables::{SAVE_SCHEDULES, SAVED_DATA, Text};
 use crate::txn::Txn;
@@ -61,6 +62,7 @@ fn release(txn: &mut Txn<'_>, bundle: &str, copies: &[SavedCopy]) {
 
 fn delete(txn: &mut Txn<'_>, record: &Saved) {
     release(txn, &record.bundle, &record.copies);
+    rights::release(txn, Kind::DataRestore, record.origin_id());
     txn.delete(&SAVED_DATA, (record.device_id, Text(&record.bundle)));
 }
 
@@ -114,11 +116,11 @@ fn set_schedule(txn: &mut Txn<'_>, command: &SetSchedule) -> Result<(), Reject> 
     Ok(())
 }
 
-fn open_restore(txn: &mut Txn<'_>, mut record: Saved, digest: Digest, is_doubtful: bool) {
+fn open_restore(txn: &mut Txn<'_>, mut record: Saved, digest: Digest, is_suspended: bool) {
     record.restore = Some(Restore {
         digest,
         index: txn.index,
-        is_doubtful,
+        is_suspended,
     });
     store(txn, &record);
     let detail = [("bundle", record.bundle), ("digest", digest.to_string())];
@@ -129,6 +131,7 @@ fn request_restore(txn: &mut Txn<'_>, command: &RequestRestore) -> Result<(), Re
     let mut record = find(txn, command.device_id, &command.bundle)?;
     if command.cancel {
         if record.restore.take().is_some() {
+            rights::release(txn, Kind::DataRestore, record.origin_id());
             store(txn, &record);
             txn.emit(
                 "data.restore_cancelled",
@@ -140,13 +143,21 @@ fn request_restore(txn: &mut Txn<'_>, command: &RequestRestore) -> Result<(), Re
     } else if record.copy(command.digest).is_none() {
         return Err(no_copy(txn, command.device_id, &command.bundle));
     }
+    rights::release(txn, Kind::DataRestore, record.origin_id());
+    rights::record(txn, Kind::DataRestore, record.origin_id());
     open_restore(txn, record, command.digest, false);
     Ok(())
 }
 
 fn confirm_restore(txn: &mut Txn<'_>, command: &ConfirmRestore) -> Result<(), Reject> {
     let mut record = find(txn, command.device_id, &command.bundle)?;
-    if record.restore.take() == Some(command.restore) {
+    // The restore may have been suspended while the machine performed it.
+    if record
+        .restore
+        .take()
+        .is_some_and(|open| open.id() == command.restore.id())
+    {
+        rights::release(txn, Kind::DataRestore, record.origin_id());
         store(txn, &record);
         let detail = [
             ("bundle", record.bundle),
@@ -266,23 +277,38 @@ pub(crate) fn common_bundle(r: &dyn Read, old_id: Id, new_id: Id) -> Option<Stri
 /// Gives the copies of a replaced machine to its successor, and has it restore the newest.
 pub(crate) fn hand_over(txn: &mut Txn<'_>, old_id: Id, new_id: Id) {
     // A held cluster may be repeating a replacement, after which the new machine has gone on working.
-    let is_doubtful = crate::backup::hold(txn).is_some();
+    let is_suspended = crate::backup::hold(txn).is_some();
     for mut record in of_device(txn, old_id) {
         txn.delete(&SAVED_DATA, (old_id, Text(&record.bundle)));
+        rights::release(txn, Kind::DataRestore, record.origin_id());
         record.device_id = new_id;
         // An admin may have chosen an older copy for the old machine.
         let chosen = record.restore.map(|restore| restore.digest);
         if let Some(digest) = chosen.or(record.copies.first().map(|newest| newest.digest)) {
-            open_restore(txn, record, digest, is_doubtful);
+            open_restore(txn, record, digest, is_suspended);
         }
     }
 }
 
-/// Marks the open restores of a restored cluster as doubtful, because the lost cluster may have ended them.
+/// Suspends the restore with this [`Saved::origin_id`], and describes it. Cancelling the restore instead could start
+/// a new machine without its data.
+pub(crate) fn suspend_restore(txn: &mut Txn<'_>, id: &str, reason: &str) -> Option<String> {
+    let (device, bundle) = id.split_once('/')?;
+    let mut record = saved(txn, Id::parse(device)?, bundle)?;
+    let restore = record.restore.as_mut().filter(|restore| !restore.is_suspended)?;
+    restore.is_suspended = true;
+    store(txn, &record);
+    let detail = [("bundle", bundle.to_owned()), ("reason", reason.to_owned())];
+    txn.emit("data.restore_suspended", record.device_id, detail);
+    let node = identity::device_name(txn, record.device_id).unwrap_or(device.to_owned());
+    Some(format!("{bundle} on {node}"))
+}
+
+/// Suspends the open restores of a restored cluster, because the lost cluster may have ended them.
 pub(super) fn on_restore(txn: &mut Txn<'_>, _: &str) {
     txn.change_all(&SAVED_DATA, |record| {
         if let Some(restore) = &mut record.restore {
-            restore.is_doubtful = true;
+            restore.is_suspended = true;
         }
     });
 }
@@ -290,7 +316,7 @@ pub(super) fn on_restore(txn: &mut Txn<'_>, _: &str) {
 /// Ends the saving of a deployment that is being removed. That needs the same right as `palyra data save --off`.
 pub(crate) fn on_deployment_removed(txn: &mut Txn<'_>, name: &str) -> Result<(), Reject> {
     if schedule(txn, name).is_some() {
-        crate::rights::require(txn, txn.actor, RIGHT)?;
+        rights::require(txn, txn.actor, RIGHT)?;
         txn.delete(&SAVE_SCHEDULES, name);
         txn.emit("data.unscheduled", name, []);
     }

@@ -87,7 +87,13 @@ pub(crate) fn needed_by(r: &dyn Read, kind: Kind, name: &str) -> Option<Teams> {
         Kind::EnrolmentKey | Kind::Extension => key(r, id()?),
         Kind::PairingRequest => request(r, id()?),
         Kind::PortAccess | Kind::Decision => approvals::approval(r, id()?)?.teams,
-        Kind::JoinToken | Kind::PairingCode | Kind::Grant | Kind::Run | Kind::Task | Kind::Receiver => None,
+        Kind::JoinToken
+        | Kind::PairingCode
+        | Kind::Grant
+        | Kind::Run
+        | Kind::Task
+        | Kind::Receiver
+        | Kind::DataRestore => None,
     }
 }
 

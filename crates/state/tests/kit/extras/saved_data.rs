@@ -29,7 +29,8 @@ pub const EXTRA: Extra = Extra {
         // A schedule runs with nobody's rights, and only machines and admins can read its copies.
         "setting: save_schedules data.set_schedule",
         "data: saved_data",
-        "immediate: data.request_restore data.remove_copies",
+        "data_restore: data.request_restore",
+        "immediate: data.remove_copies",
         "system: data.confirm_restore",
     ],
 };
@@ -102,7 +103,7 @@ fn samples(all: &mut Samples) {
     let restore = Restore {
         digest: digest("a"),
         index: 3,
-        is_doubtful: false,
+        is_suspended: false,
     };
     let record = Saved {
         device_id: id(1),
@@ -117,11 +118,11 @@ fn samples(all: &mut Samples) {
         restore: Some(restore),
     };
     add(all, "record.saved_data", &record);
-    let doubtful = Restore {
-        is_doubtful: true,
+    let suspended = Restore {
+        is_suspended: true,
         ..restore
     };
-    add(all, "shape.doubtful_restore", &doubtful);
+    add(all, "shape.suspended_restore", &suspended);
     let stored = Schedule {
         since: 4,
         ..schedule().schedule
