@@ -47,7 +47,8 @@ old_fleet() {
     says '' palyra context use local
 
     # One rollout is paused after its first wave, and one waits for a machine that is switched off.
-    says '' palyra rollout start system.identity --all --name paused --waves 1,100% --soak 20s --yes --no-wait
+    says '' palyra rollout start system.identity --node till-1 --node till-2 --name paused --waves 1,100% --soak 20s \
+        --yes --no-wait
     await 60 "the first wave" says . palyra rollout results paused --state succeeded -o name
     says '' palyra rollout pause paused
     lab stop till-3
@@ -119,7 +120,7 @@ keep_release() {
     lab start till-3
     await_job till-3
     says '3 of 3 succeeded' palyra rollout get waiting --wait
-    says '3 of 3 succeeded' palyra rollout resume paused
+    says '2 of 2 succeeded' palyra rollout resume paused
     await 120 "the machine that was away" says fourth page till-3
     says '1 of 1 succeeded' palyra node upgrade "$version" --node till-3 --soak 1s --yes
     await 120 "the health of all machines" says '^health  *3 working' palyra deployment describe shop
