@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use palyra_state::Row;
 use palyra_state::journal::Class;
-use palyra_state::{Row, names};
 use serde::Serialize;
 
 use crate::{Position, Selection, Verifier};
@@ -46,6 +46,8 @@ pub struct Ending {
     pub at_ms: u64,
     /// The actor who ended the access.
     pub actor: String,
+    /// Whether the ending would also stop records that the lost cluster had handed to somebody else.
+    pub follows_transfer: bool,
 }
 
 /// The changes of one kind that may have restricted an access, and that only a person can make again.
@@ -100,6 +102,52 @@ enum Meaning {
     Harmless,
 }
 
+/// The facts of earlier rows that change the meaning of a later one.
+#[derive(Default)]
+struct EarlierRows {
+    /// The people who first signed in after the backup.
+    new_people: BTreeSet<String>,
+    /// Whether a machine has left its team, which also takes it off that team's enrolment key.
+    has_moved_machine: bool,
+}
+
+impl EarlierRows {
+    /// Takes the next row, and returns it with each of its meanings.
+    fn meanings<'a>(&mut self, row: &'a Row) -> Vec<(&'a Row, Meaning)> {
+        match row.action.as_str() {
+            "access.operator_added" if !row.detail("issuer").is_empty() => {
+                self.new_people.insert(row.subject.clone());
+            }
+            "node.left_team" => self.has_moved_machine = true,
+            _ => {}
+        }
+        let meanings = match meaning(row) {
+            Meaning::Ends(Target::Operator { name }) if self.new_people.contains(&name) => {
+                vec![Meaning::NeedsReview(LOST_LOCKOUT)]
+            }
+            ending @ Meaning::Ends(_) if follows_transfer(row) => {
+                vec![ending, Meaning::NeedsReview(LOST_TRANSFER)]
+            }
+            // The backup still has the moved machines on the key. Each device that was revoked has a row of its own.
+            Meaning::Ends(Target::EnrolmentKey { name, with_devices })
+                if with_devices && self.has_moved_machine =>
+            {
+                let key_alone = Target::EnrolmentKey {
+                    name,
+                    with_devices: false,
+                };
+                vec![Meaning::Ends(key_alone), Meaning::NeedsReview(LOST_MOVES)]
+            }
+            other => vec![other],
+        };
+        meanings.into_iter().map(|meaning| (row, meaning)).collect()
+    }
+}
+
+fn follows_transfer(row: &Row) -> bool {
+    row.action == "access.operator_removed" && !row.detail("transferred_to").is_empty()
+}
+
 impl LaterRows {
     /// Looks for the rows of the cluster with this id after `last_index`.
     #[must_use]
@@ -144,21 +192,14 @@ impl LaterRows {
         }
         let mut reviews = BTreeMap::<&str, Review>::new();
         let mut ended = BTreeSet::new();
-        let mut new_people = BTreeSet::new();
-        for row in self.rows.values() {
-            if row.action == "access.operator_added" && !row.detail("issuer").is_empty() {
-                new_people.insert(&row.subject);
-            }
-            let meaning = if row.action == "access.operator_removed" && new_people.contains(&row.subject) {
-                Meaning::NeedsReview(LOST_LOCKOUT)
-            } else {
-                meaning(row)
-            };
+        let mut earlier = EarlierRows::default();
+        for (row, meaning) in self.rows.values().flat_map(|row| earlier.meanings(row)) {
             match meaning {
                 Meaning::Ends(target) if ended.insert(target.clone()) => changes.endings.push(Ending {
                     target,
                     at_ms: row.at_ms,
                     actor: row.actor.clone(),
+                    follows_transfer: follows_transfer(row),
                 }),
                 Meaning::Resumes(target) if ended.remove(&target) => {
                     changes.endings.retain(|ending| ending.target != target);
@@ -217,10 +258,15 @@ const UNKNOWN_ACTION: &str = "this release does not know the action; read its ro
 /// The next step for a removed person whom the backup does not know. Only a record of the removal locks them out.
 const LOST_LOCKOUT: &str =
     "company sign-in would admit these people again; take away their groups at the provider";
-
-/// The next step for a lost revision of the owner's choices, which may have withdrawn a key.
-const OUTDATED_CHOICES: &str =
-    "deploy the owner's present file before you resume these, or new machines get a withdrawn one";
+/// The next step for a removal with a transfer. A forged row must not give anybody an operator's records.
+const LOST_TRANSFER: &str = "hand their records over again: palyra operator remove NAME --transfer-to OTHER; \
+                             --force removes them without that, which stops those records";
+/// The next step for a key that was revoked with its devices, after machines had changed teams.
+const LOST_MOVES: &str =
+    "move the machines to their present teams, and then run: palyra pairing key revoke NAME --devices";
+/// The next step for a lost revision, which may have removed a login, or withdrawn a key from the owner's choices.
+const OUTDATED_REVISION: &str =
+    "deploy the present versions and settings before you resume these, or machines get withdrawn ones again";
 
 fn meaning(row: &Row) -> Meaning {
     let subject = row.subject.clone();
@@ -251,9 +297,7 @@ fn meaning(row: &Row) -> Meaning {
         "receiver.paused" | "receiver.removed" => Target::Receiver { name: subject },
         // A newer copy has displaced it. A deletion by an admin has the row `data.removed`.
         "blob.removed" if subject.starts_with("saved data of ") => return Meaning::Harmless,
-        "deployment.revised" if row.detail("bundle").split('@').next() == Some(names::KEYS) => {
-            return Meaning::NeedsReview(OUTDATED_CHOICES);
-        }
+        "deployment.revised" => return Meaning::NeedsReview(OUTDATED_REVISION),
         "schedule.resumed" => return Meaning::Resumes(Target::Schedule { name: subject }),
         "receiver.resumed" => return Meaning::Resumes(Target::Receiver { name: subject }),
         other => return meaning_of_other(other),
@@ -291,7 +335,7 @@ fn meaning_of_other(action: &str) -> Meaning {
             "rename these nodes again, because policies and secrets match names"
         }
         ("identity", "device_replaced") => {
-            "replace the same machines again, which moves their settings and schedules: palyra node replace OLD NEW"
+            "replace the same machines again, and do not rename them first: palyra node replace OLD NEW"
         }
         ("identity", "rotation_requested") => {
             "the former keys of these devices work again until the new ones connect; revoke a device whose key leaked"

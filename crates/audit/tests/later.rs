@@ -94,6 +94,7 @@ fn replaced_credentials_and_deletions_need_a_review() {
         "identity.operator_certificate_renewed",
         "identity.rotation_requested",
         "identity.device_renamed",
+        "deployment.revised",
         "memory.forgotten",
         "blob.removed",
     ] {
@@ -116,6 +117,39 @@ fn removal_of_a_person_who_first_signed_in_after_the_backup_needs_a_review() {
     world.export_rows(&[("access.operator_removed", "eve")]);
     let reviews = world.read_after(&world.files, last_index).reviews;
     assert!(reviews[0].next.contains("company sign-in"), "{reviews:?}");
+}
+
+#[test]
+fn key_is_revoked_without_its_devices_if_machines_have_left_their_team_before() {
+    for has_moved in [false, true] {
+        let (mut world, _) = exported();
+        let last_index = world.last.index;
+        if has_moved {
+            world.append("node.left_team", "till");
+        }
+        world.append_with("pairing.key_revoked", "shops", ("devices", "10"));
+        world.export_rows(&[]);
+        let changes = world.read_after(&world.files, last_index);
+        let key = Target::EnrolmentKey {
+            name: "shops".to_owned(),
+            with_devices: !has_moved,
+        };
+        assert_eq!(changes.endings[0].target, key);
+        let mut actions = changes.reviews.iter().map(|review| review.action.as_str());
+        assert_eq!(actions.any(|action| action == "pairing.key_revoked"), has_moved);
+    }
+}
+
+#[test]
+fn removal_with_a_transfer_needs_a_review() {
+    let (mut world, _) = exported();
+    let last_index = world.last.index;
+    world.append_with("access.operator_removed", "ann", ("transferred_to", "ben"));
+    world.export_rows(&[("access.operator_removed", "eve")]);
+    let changes = world.read_after(&world.files, last_index);
+    let follow = Vec::from_iter(changes.endings.iter().map(|ending| ending.follows_transfer));
+    assert_eq!(follow, [true, false]);
+    assert!(changes.reviews[0].next.contains("--transfer-to"), "{changes:?}");
 }
 
 #[test]

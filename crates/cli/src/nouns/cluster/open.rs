@@ -73,6 +73,8 @@ struct EndingView {
     target: Target,
     at: Moment,
     by: String,
+    /// Whether only `--force` repeats it, so that the admin can first hand the operator's records over.
+    needs_force: bool,
     #[serde(flatten)]
     outcome: Outcome,
 }
@@ -104,7 +106,7 @@ pub(super) async fn run(global: &Global, client: &Client, args: &Args) -> Result
     for ending in report
         .endings
         .iter_mut()
-        .filter(|ending| ending.outcome == Outcome::Pending)
+        .filter(|ending| ending.outcome == Outcome::Pending && (args.force || !ending.needs_force))
     {
         ending.outcome = match repeat(client, ending.target.clone()).await {
             Ok(stopped) => Outcome::Repeated {
@@ -334,6 +336,7 @@ impl EndingView {
             target: ending.target,
             at: Moment(ending.at_ms),
             by: ending.actor,
+            needs_force: ending.follows_transfer,
             outcome: if is_own { Outcome::Absent } else { Outcome::Pending },
         }
     }
@@ -345,12 +348,16 @@ impl EndingView {
             Target::Certificate { fingerprint } => (format!("certificate {fingerprint}"), "revoked"),
             Target::Token { operator, name } => (format!("token {name} of {operator}"), "revoked"),
             Target::Session { operator, .. } => (format!("browser session of {operator}"), "ended"),
+            Target::EnrolmentKey { name, with_devices } if *with_devices => {
+                (format!("enrolment key {name} and its devices"), "revoked")
+            }
             Target::EnrolmentKey { name, .. } => (format!("enrolment key {name}"), "revoked"),
             Target::Approval { id } => (format!("approval {id}"), "withdrawn"),
             Target::Schedule { name } => (format!("schedule {name}"), "paused"),
             Target::Receiver { name } => (format!("receiver {name}"), "paused"),
         };
         let outcome = match &self.outcome {
+            Outcome::Pending if self.needs_force => format!("will be {verb} by --force; see the review"),
             Outcome::Pending => format!("will be {verb}"),
             Outcome::Repeated { stopped: 0 } => verb.to_owned(),
             Outcome::Repeated { stopped } => {
