@@ -97,6 +97,20 @@ fn successor_gets_the_name_labels_team_overrides_and_schedules_in_one_entry() {
 }
 
 #[test]
+fn only_an_admin_moves_a_machine_into_a_team_by_a_replacement() {
+    let (mut world, [_, old, new, _]) = tills();
+    let assign = |device_id| teams::Assign {
+        device_id,
+        team: "north".to_owned(),
+        reason: String::new(),
+    };
+    world.accept(operator("root"), assign(old));
+    assert!(world.run(operator("ann"), replace(old, new)).reply.is_err());
+    world.accept(operator("root"), assign(new));
+    world.accept(operator("ann"), replace(old, new));
+}
+
+#[test]
 fn only_an_admin_replaces_a_machine_that_has_a_secret() {
     let (mut world, [old, new, plain, spare]) = tills();
     world.accept(operator("root"), secret(&world, "brno", "site=brno"));

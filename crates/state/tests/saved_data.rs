@@ -1,6 +1,6 @@
 //! Tests of saved data: which uploads are kept, and what a replacement gets.
 
-use palyra_state::identity::ReplaceDevice;
+use palyra_state::identity::{PurgeDevice, RemoveDevice, ReplaceDevice};
 use palyra_state::{Digest, Id, blobs, saved_data};
 
 use crate::deployments::shops;
@@ -138,6 +138,63 @@ fn restored_cluster_suspends_open_restores_and_repeated_replacements_until_an_ad
     assert!(is_suspended(&world, till) && is_suspended(&world, new_id));
     world.accept(operator("restored"), command(&world, "request_restore", till));
     assert!(!is_suspended(&world, till));
+}
+
+/// Replaces a machine, and returns the restore that its successor gets.
+fn hand_over(world: &mut World, old_id: Id, new_id: Id) -> saved_data::Restore {
+    let replace = ReplaceDevice {
+        old_id,
+        new_id,
+        reason: String::new(),
+    };
+    world.accept(operator("restored"), replace);
+    let record = saved_data::saved(&world.state, new_id, "shop").unwrap();
+    record.restore.unwrap()
+}
+
+#[test]
+fn replacement_in_an_open_restored_cluster_replaces_data_only_with_a_copy_from_after_the_restore() {
+    for has_saved_since in [false, true] {
+        let (mut world, [old_id, new_id, _]) = tills();
+        save(&mut world, "n0", "monday");
+        crate::kit::backup::restore(&mut world, true);
+        if has_saved_since {
+            save(&mut world, "n0", "tuesday");
+        }
+        assert_eq!(
+            hand_over(&mut world, old_id, new_id).is_suspended,
+            !has_saved_since
+        );
+    }
+}
+
+#[test]
+fn replacement_does_not_revive_the_choice_of_a_suspended_restore() {
+    let (mut world, [old_id, new_id, _]) = tills();
+    save(&mut world, "n0", "monday");
+    save(&mut world, "n0", "tuesday");
+    world.accept(operator("root"), command(&world, "request_restore", old_id));
+    crate::kit::backup::restore(&mut world, true);
+    assert_eq!(hand_over(&mut world, old_id, new_id).digest, digest("tuesday"));
+}
+
+#[test]
+fn purge_of_a_machine_journals_the_deletion_of_its_copies() {
+    let (mut world, [device_id, ..]) = tills();
+    save(&mut world, "n0", "monday");
+    let remove = RemoveDevice {
+        device_id,
+        reason: String::new(),
+        revoke: true,
+    };
+    world.accept(operator("root"), remove);
+    let purge = PurgeDevice {
+        device_id,
+        reason: String::new(),
+        force: true,
+    };
+    let rows = world.accept(operator("root"), purge).rows;
+    assert!(rows.iter().any(|row| row.action == "data.removed"), "{rows:?}");
 }
 
 #[test]

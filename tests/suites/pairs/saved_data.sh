@@ -74,6 +74,23 @@ team_view() {
     echo "a team saw that its machine's data are saved, but not the name of the fleet's deployment"
 }
 
+# The application is busy, so the machine has downloaded the copy, and waits.
+cancelled_restore() {
+    local sales
+    sales=$(sales_of acme-busy)
+    deploy_saver acme-busy busy --every 1h
+    on till-2 "echo newer >$sales; systemd-run -q -u busy flock --shared /run/palyra-apps/acme-busy.till sleep infinity"
+    await 30 "the sale" on till-2 '! flock -n /run/palyra-apps/acme-busy.till true'
+    says requested palyra data restore acme-busy till-2 --yes
+    await 120 "the download" on till-2 'test -s /var/lib/palyra-node/restore/acme-busy'
+    says cancelled palyra data restore acme-busy till-2 --cancel --yes
+    on till-2 'systemctl stop busy'
+    await 120 "the end of the wait" on till-2 'test ! -e /var/lib/palyra-node/restore/acme-busy'
+    says '^newer$' on till-2 "cat $sales"
+    remove_saver acme-busy busy
+    echo "a restore that was cancelled while it waited for the application replaced nothing"
+}
+
 has_judged_restore() { has_state acme-sales ok || has_state acme-sales 'restoring .*is suspended'; }
 
 # The backup has an open restore, which the lost cluster has cancelled.
@@ -101,7 +118,14 @@ held_restore() {
     says '^newer$' on till-2 "cat $sales"
     has_state acme-sales 'restoring .*a restore is suspended.*--cancel'
 
+    # An uninstall keeps the data, so the next installation is no first start.
+    says '' palyra deployment rm sales --yes
+    says '1 of 1 succeeded' palyra bundle uninstall acme-sales --node till-2 --yes
+    fails 12 'a restore is suspended' palyra bundle install acme-sales@1 --node till-2 --yes
+
     says cancelled palyra data restore acme-sales till-2 --cancel --yes
+    says '1 of 1 current' palyra deployment set sales --bundle acme-sales@1 -l site=oslo --yes
+    says 'saves every' palyra data save sales --every 1h
     await 120 "the end of the restore" has_state acme-sales ok
     await 120 "the end of the failure" lacks 'is suspended' palyra data ls
     says '^newer$' on till-2 "cat $sales"

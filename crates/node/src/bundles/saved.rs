@@ -61,6 +61,19 @@ impl Drop for Download {
 struct Attempts {
     /// The cause of the last failure, and the time before which it is not tried again.
     failure: Option<(String, Instant)>,
+    /// The id of the restore that was tried last, or `None` for a save.
+    restore: Option<String>,
+}
+
+impl Attempts {
+    /// Forgets a failure of other work. The pause after a failed save must not delay the restore that repairs it.
+    fn turn_to(&mut self, restore: Option<&PendingRestore>) {
+        let id = restore.map(|pending| pending.id.clone());
+        if self.restore != id {
+            self.restore = id;
+            self.failure = None;
+        }
+    }
 }
 
 impl Saver {
@@ -175,6 +188,11 @@ pub(super) async fn before_first_start(job: &Job, new: &Manifest) -> Result<Opti
             new.id()
         )));
     }
+    // An uninstall keeps the data, so a machine that has had the bundle may have newer ones than the copy.
+    let is_new_machine = matches!(context.bundles.store.highest(&new.name), Ok(None));
+    if pending.only_before_first_start && !is_new_machine {
+        return Err(failed(suspension(&new.name)));
+    }
     let show = |progress: Progress| {
         job.progress(
             DOWNLOADED,
@@ -240,6 +258,7 @@ fn saving_bundles(context: &Context) -> Vec<String> {
 /// Does what is due for one bundle. Returns the time at which more is due, if that is known.
 async fn tend(context: &Context, bundle: &str, attempts: &mut Attempts) -> Option<Instant> {
     let order = context.saver.ask(bundle, "").await;
+    attempts.turn_to(order.restore.as_ref());
     let every = Duration::from_millis(order.every_ms);
     if order.restore.is_none() && (every.is_zero() || order.due_in_ms > 0) {
         attempts.failure = None;
@@ -268,14 +287,18 @@ async fn tend(context: &Context, bundle: &str, attempts: &mut Attempts) -> Optio
     Some(Instant::now() + FIRST_PAUSE)
 }
 
+fn suspension(bundle: &str) -> String {
+    format!(
+        "a restore is suspended, because the cluster was restored or its requester has lost access; run \
+         `palyra data restore {bundle} NODE`, or add --cancel to keep the present data"
+    )
+}
+
 async fn restore(context: &Context, bundle: &str, pending: PendingRestore) -> Result<(), String> {
     let id = pending.id.clone();
     if !runner_client::has_restored(bundle, &id).await? {
         if pending.only_before_first_start {
-            return Err(format!(
-                "a restore is suspended, because the cluster was restored or its requester has lost access; run \
-                 `palyra data restore {bundle} NODE`, or add --cancel to keep the present data"
-            ));
+            return Err(suspension(bundle));
         }
         let copy = download(context, bundle, pending, QUIET).await?;
         drop(
@@ -283,6 +306,11 @@ async fn restore(context: &Context, bundle: &str, pending: PendingRestore) -> Re
                 .wait(|_| ())
                 .await,
         );
+        // The download and the wait can take hours, in which the restore may have been cancelled or suspended.
+        let present = context.saver.ask(bundle, "").await.restore;
+        if !present.is_some_and(|pending| pending.id == id && !pending.only_before_first_start) {
+            return Ok(());
+        }
         let _gate = context.saver.gate(bundle).lock_owned().await;
         copy.restore().await.map_err(|error| error.message)?;
     }
@@ -311,4 +339,30 @@ async fn save(context: &Context, bundle: &str, order: &GetSaveOrderResponse) -> 
     runner_client::discard_saved(bundle).await;
     uploaded.map_err(|error| format!("the copy cannot be uploaded: {} {}", error.code, error.message))?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_after_a_failure_delays_only_the_same_work() {
+        let failure = Some(("the disk is full".to_owned(), Instant::now()));
+        let mut attempts = Attempts {
+            failure: failure.clone(),
+            restore: None,
+        };
+        attempts.turn_to(None);
+        assert_eq!(attempts.failure, failure);
+
+        let restore = PendingRestore {
+            id: "first".to_owned(),
+            ..PendingRestore::default()
+        };
+        attempts.turn_to(Some(&restore));
+        assert_eq!(attempts.failure, None);
+        attempts.failure.clone_from(&failure);
+        attempts.turn_to(Some(&restore));
+        assert_eq!(attempts.failure, failure);
+    }
 }

@@ -201,7 +201,7 @@ pub(super) fn purge(txn: &mut Txn<'_>, command: &PurgeDevice) -> Result<Reply, R
     if old.replaced_by.is_some() {
         crate::deployments::store_successors(txn);
     }
-    crate::saved_data::forget(txn, id);
+    crate::saved_data::forget(txn, id)?;
     forget_certificates(txn, id);
     for key in &old.keys {
         if device_of_key(txn, *key) == Some(id) {

@@ -4,7 +4,10 @@
 //! successor, and readers of a revision follow that link with [`present_device`].
 //!
 //! Invariants: a device with a successor is not trusted, so the links form no cycle; only a caller who may give a
-//! secret can replace a machine that has one.
+//! secret can replace a machine that has one, and only one who may move machines between teams can do so here.
+
+use palyra_types::rights::areas::ACCESS;
+use palyra_types::rights::permissions::CONFIGURE;
 
 use super::rules::{revoke, set_name};
 use super::{Device, DeviceStatus, ban, device, device_name, devices_by_name};
@@ -18,7 +21,7 @@ use crate::reply::{Reply, Revoked};
 use crate::tables::{BANS, DEVICES, REPLACEMENTS};
 use crate::txn::Txn;
 use crate::vault::{self, Recipient};
-use crate::{check, deployments, limits, nodes, ownership, policy, runs, saved_data, teams};
+use crate::{check, deployments, limits, nodes, ownership, policy, rights, runs, saved_data, teams};
 
 pub(crate) const EXTRA: Extra = Extra {
     refusals: REFUSALS,
@@ -126,6 +129,9 @@ pub(super) fn replace(txn: &mut Txn<'_>, command: &ReplaceDevice) -> Result<Repl
     check_fit(txn, &new, old_id, &name)?;
     let after = command.recipient(txn);
     policy::check_rename(txn)?;
+    if teams::of_device(txn, new_id) != after.team {
+        rights::require(txn, txn.actor, CONFIGURE.on(ACCESS))?;
+    }
     vault::check_labelling(txn, &after.labels, &after.team)?;
     nodes::check_losses(txn, new_id, &after)?;
     saved_data::check_replacement(txn, old_id, &name)?;
@@ -193,6 +199,10 @@ fn take_over(txn: &mut Txn<'_>, command: &ReplaceDevice, mut new: Device, name: 
     if DEVICES.has(txn, old_id) {
         ownership::release_labels(txn, new_id, new.labels.keys());
         ownership::move_labels(txn, old_id, new_id, after.labels.keys());
+    }
+    // Otherwise one night offline would remove the successor of a lasting machine, and later its saved data.
+    if device(txn, old_id).is_none_or(|old| old.ephemeral_ms == 0) {
+        new.ephemeral_ms = 0;
     }
     nodes::set_labels(txn, &mut new, after.labels, &command.reason);
     set_name(txn, &mut new, name);

@@ -13,7 +13,7 @@ use crate::rights::{self, Kind};
 use crate::shares::Pool;
 use crate::tables::{SAVE_SCHEDULES, SAVED_DATA, Text};
 use crate::txn::Txn;
-use crate::{check, deployments, duration, identity, nodes, vault};
+use crate::{Actor, check, deployments, duration, identity, nodes, vault};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -22,12 +22,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::ConfirmRestore(command) => confirm_restore(txn, command)?,
         Action::RemoveCopies(RemoveCopies { device_id, bundle }) => {
             let record = find(txn, *device_id, bundle)?;
-            let detail = [
-                ("bundle", bundle.clone()),
-                ("copies", record.copies.len().to_string()),
-            ];
-            txn.emit("data.removed", device_id, detail);
-            delete(txn, &record);
+            remove_copies(txn, &record);
         }
     }
     Ok(Reply::done())
@@ -60,7 +55,12 @@ fn release(txn: &mut Txn<'_>, bundle: &str, copies: &[SavedCopy]) {
     }
 }
 
-fn delete(txn: &mut Txn<'_>, record: &Saved) {
+fn remove_copies(txn: &mut Txn<'_>, record: &Saved) {
+    let detail = [
+        ("bundle", record.bundle.clone()),
+        ("copies", record.copies.len().to_string()),
+    ];
+    txn.emit("data.removed", record.device_id, detail);
     release(txn, &record.bundle, &record.copies);
     rights::release(txn, Kind::DataRestore, record.origin_id());
     txn.delete(&SAVED_DATA, (record.device_id, Text(&record.bundle)));
@@ -274,17 +274,33 @@ pub(crate) fn common_bundle(r: &dyn Read, old_id: Id, new_id: Id) -> Option<Stri
     bundles.find(|bundle| saved(r, new_id, bundle).is_some())
 }
 
-/// Gives the copies of a replaced machine to its successor, and has it restore the newest.
+impl Saved {
+    /// The copy that a replacement of the machine restores: the one that an admin has chosen, or else the newest.
+    #[must_use]
+    pub fn copy_for_successor(&self) -> Option<&SavedCopy> {
+        let chosen = self.restore.filter(|restore| !restore.is_suspended);
+        chosen
+            .and_then(|restore| self.copy(restore.digest))
+            .or(self.copies.first())
+    }
+
+    /// Whether the machine has saved nothing since the cluster was restored. The lost cluster may then have replaced
+    /// it already, and its successor may have newer data.
+    #[must_use]
+    pub fn may_be_outdated(&self, r: &dyn Read) -> bool {
+        let saved_at = self.copies.first().map_or(0, |newest| newest.saved_at);
+        crate::backup::restoration(r.whole()).is_some_and(|restoration| saved_at <= restoration.at)
+    }
+}
+
+/// Gives the copies of a replaced machine to its successor, and has it restore one.
 pub(crate) fn hand_over(txn: &mut Txn<'_>, old_id: Id, new_id: Id) {
-    // A held cluster may be repeating a replacement, after which the new machine has gone on working.
-    let is_suspended = crate::backup::hold(txn).is_some();
     for mut record in of_device(txn, old_id) {
+        let is_suspended = record.may_be_outdated(txn);
         txn.delete(&SAVED_DATA, (old_id, Text(&record.bundle)));
         rights::release(txn, Kind::DataRestore, record.origin_id());
         record.device_id = new_id;
-        // An admin may have chosen an older copy for the old machine.
-        let chosen = record.restore.map(|restore| restore.digest);
-        if let Some(digest) = chosen.or(record.copies.first().map(|newest| newest.digest)) {
+        if let Some(digest) = record.copy_for_successor().map(|copy| copy.digest) {
             open_restore(txn, record, digest, is_suspended);
         }
     }
@@ -323,9 +339,13 @@ pub(crate) fn on_deployment_removed(txn: &mut Txn<'_>, name: &str) -> Result<(),
     Ok(())
 }
 
-/// Deletes the copies of a purged device.
-pub(crate) fn forget(txn: &mut Txn<'_>, device_id: Id) {
+/// Deletes the copies of a purged device. An operator needs the same right as for `palyra data rm`.
+pub(crate) fn forget(txn: &mut Txn<'_>, device_id: Id) -> Result<(), Reject> {
     for record in of_device(txn, device_id) {
-        delete(txn, &record);
+        if matches!(txn.actor, Actor::Operator { .. }) {
+            rights::require(txn, txn.actor, RIGHT)?;
+        }
+        remove_copies(txn, &record);
     }
+    Ok(())
 }

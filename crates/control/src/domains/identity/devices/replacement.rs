@@ -88,8 +88,7 @@ fn describe(view: &dyn Read, command: &ReplaceDevice, now: u64) -> wire::Replace
         response.schedules.push(name);
     }
     for record in saved_data::of_device(view, present) {
-        let chosen = record.restore.and_then(|restore| record.copy(restore.digest));
-        let saved_at = chosen.or(record.copies.first()).map_or(now, |copy| copy.saved_at);
+        let saved_at = record.copy_for_successor().map_or(now, |copy| copy.saved_at);
         let age = palyra_state::duration(now.saturating_sub(saved_at) / 1_000 * 1_000);
         response.saved_data.push(format!("{} ({age} old)", record.bundle));
     }
@@ -122,23 +121,7 @@ fn warnings(view: &dyn Read, command: &ReplaceDevice, after: &Recipient) -> Vec<
             "the old machine was removed with its labels; run `palyra node label NODE KEY=VALUE`".to_owned(),
         );
     }
-    for (_, deployment) in saved_data::schedules(view) {
-        let bundle = &deployment.bundle;
-        if saved_data::saved(view, old_id, bundle).is_none()
-            && nodes::is_selected_by(view, old_id, &deployment)
-        {
-            all.push(format!("the old machine has saved no data of {bundle}"));
-        }
-    }
-    let installed = nodes::reported_facts(view, new_id).values;
-    for record in saved_data::of_device(view, old_id) {
-        let bundle = &record.bundle;
-        if installed.contains_key(&palyra_state::facts::bundle(bundle)) {
-            all.push(format!(
-                "the new machine runs {bundle} already, and will set its own data aside"
-            ));
-        }
-    }
+    all.extend(warnings_about_data(view, command));
     let mut dropped = nodes::operator_labels(view, new_id);
     dropped.retain(|name, _| !after.labels.contains_key(name));
     if !dropped.is_empty() {
@@ -156,6 +139,36 @@ fn warnings(view: &dyn Read, command: &ReplaceDevice, after: &Recipient) -> Vec<
             "only the old machine claimed {}; to keep that, run `palyra node label NODE KEY=VALUE`",
             pairs(claimed)
         ));
+    }
+    all
+}
+
+fn warnings_about_data(view: &dyn Read, command: &ReplaceDevice) -> Vec<String> {
+    let ReplaceDevice { old_id, new_id, .. } = *command;
+    let mut all = Vec::new();
+    // A deployment that the caller cannot see may save the data of the caller's machine.
+    for (_, deployment) in saved_data::schedules(view.whole()) {
+        let bundle = &deployment.bundle;
+        if saved_data::saved(view, old_id, bundle).is_none()
+            && nodes::is_selected_by(view, old_id, &deployment)
+        {
+            all.push(format!("the old machine has saved no data of {bundle}"));
+        }
+    }
+    let installed = nodes::reported_facts(view, new_id).values;
+    for record in saved_data::of_device(view, old_id) {
+        let bundle = &record.bundle;
+        if !installed.contains_key(&palyra_state::facts::bundle(bundle)) {
+            continue;
+        }
+        all.push(if record.may_be_outdated(view) {
+            format!(
+                "the new machine runs {bundle} already, and the copy is from before the cluster was restored; it \
+                 keeps its data, and saves nothing until you run `palyra data restore {bundle} NODE`, or add --cancel"
+            )
+        } else {
+            format!("the new machine runs {bundle} already, and will set its own data aside")
+        });
     }
     all
 }
