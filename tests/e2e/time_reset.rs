@@ -189,6 +189,22 @@ fn restore_until_a_time_after_the_reset_has_the_changes_since_the_jump() {
 }
 
 #[test]
+fn restore_until_a_time_reports_a_log_time_that_was_never_set_back() {
+    let mut lab = ShiftedLab::new(2);
+    lab.await_feature_level();
+    lab.sh("mkdir store").ok();
+    lab.ok("vault kek export --out kek.key");
+    lab.ok("backup schedule --every 1d --to $PWD/store --log");
+    lab.stop_all();
+    start_ahead(&mut lab, DAY / 12, |_| {});
+    lab.start_all();
+    let restore = "backup restore store --log store --kek kek.key --dry-run --until $(date -u +%FT%T.%3NZ)";
+    lab.repeat(restore, |outcome| {
+        outcome.code == 12 && outcome.has("stopped that much too early")
+    });
+}
+
+#[test]
 fn work_of_an_operator_who_expired_during_an_outage_stops() {
     let mut lab = ShiftedLab::new(1);
     lab.add_node("n1");

@@ -86,6 +86,18 @@ fn restored_cluster_does_not_readmit_ineligible_certificates() {
 }
 
 #[test]
+fn clock_that_was_behind_at_the_restore_locks_no_renewed_node_out() {
+    let mut world = with_a_node();
+    world.raise_level(limits::FEATURE_LEVEL);
+    restore(&mut world, true);
+    let mut lost = readmit(&mut world, "n1", "lost");
+    lost.certificate.not_before += 2 * limits::HOUR;
+    world.refuse(UNKNOWN, Actor::System, lost.clone());
+    world.advance(3 * limits::HOUR);
+    world.accept(Actor::System, lost);
+}
+
+#[test]
 fn short_lived_certificate_signed_in_the_same_second_as_its_predecessor_is_readmitted() {
     let mut world = with_a_node();
     world.raise_level(5);

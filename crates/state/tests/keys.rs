@@ -372,6 +372,23 @@ fn ephemeral_device_is_removed_after_its_time_offline_and_its_ban_is_purged() {
 }
 
 #[test]
+fn ephemeral_device_stays_once_it_has_replaced_a_lasting_one() {
+    let mut world = with_key(|key| key.ephemeral_ms = HOUR);
+    world.raise_level(limits::FEATURE_LEVEL);
+    enrols(&mut world, "spare");
+    world.pair("till");
+    let replace = identity::ReplaceDevice {
+        old_id: world.id("till"),
+        new_id: world.id("spare"),
+        reason: String::new(),
+    };
+    world.accept(operator("root"), replace);
+    world.advance(2 * HOUR);
+    sweep(&mut world);
+    assert!(device(&mut world, "spare").is_some());
+}
+
+#[test]
 fn ephemeral_device_is_kept_for_a_day_after_a_jump_of_log_time() {
     let mut world = with_key(|key| key.ephemeral_ms = 2 * DAY);
     enrols(&mut world, "away");

@@ -12,6 +12,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
+use crate::kit::rights::{add_service, sign_in};
 use crate::kit::{T0, World, fingerprint, id_at, operator, replica};
 use crate::props::history::step;
 use crate::props::play_unchecked;
@@ -315,6 +316,40 @@ fn journal_is_not_trimmed_for_a_day_after_a_jump() {
     world.advance(MINUTE);
     world.accept(Actor::System, journal::Trim {});
     assert_ne!(first_row(&world), before);
+}
+
+#[test]
+fn journal_is_not_trimmed_for_a_day_after_a_restore_with_a_clock_that_is_ahead() {
+    let mut world = current();
+    let before = meta(&world.state).journal_first;
+    world.advance(700 * DAY);
+    crate::kit::backup::restore(&mut world, true);
+    world.accept(Actor::System, journal::Trim {});
+    assert_eq!(meta(&world.state).journal_first, before);
+}
+
+#[test]
+fn id_token_that_was_used_before_a_jump_stays_used_after_the_reset() {
+    let mut world = current();
+    world.accept(operator("root"), add_service("ci", world.at + 30 * DAY));
+    let first = access::PipelineSignIn {
+        id_token_valid_for_ms: HOUR,
+        ..sign_in("ci", "first")
+    };
+    world.accept(replica(1), first.clone());
+    jump(&mut world, 2 * DAY);
+    reset(&mut world, 2 * DAY);
+    world.advance(MINUTE);
+    let mut is_accepted = |command: access::PipelineSignIn| {
+        let request_id = id_at(T0 + MINUTE, world.index);
+        let envelope = Envelope::new(request_id, replica(1), command);
+        world.apply(&envelope).reply.is_ok()
+    };
+    assert!(is_accepted(sign_in("ci", "second")));
+    assert!(!is_accepted(access::PipelineSignIn {
+        key: token_key("replayed"),
+        ..first
+    }));
 }
 
 #[test]

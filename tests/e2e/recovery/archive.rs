@@ -126,6 +126,22 @@ fn gap_damage_or_a_time_stops_the_replay_and_holds_the_cluster() {
 }
 
 #[test]
+fn recovery_from_an_outdated_copy_is_held_if_the_archive_has_a_gap() {
+    let mut lab = Lab::new(2);
+    archive(&lab);
+    lab.kill(2);
+    lab.sh("cp -a r2 copy").ok();
+    lab.start_replica(2);
+    lab.retry("backup status");
+    add_and_remove(&lab, "first");
+    add_and_remove(&lab, "last");
+    lab.lose(&[1, 2]);
+    lab.sh("rm $(ls store/*.log | tail -n 2 | head -n 1)").ok();
+    lab.run("cluster recover copy --data-dir new --context restored --yes")
+        .exits(12, "held*only restored is admitted");
+}
+
+#[test]
 fn failing_store_confirms_nothing_and_an_emptied_one_is_filled_again() {
     let mut lab = Lab::new(2);
     archive(&lab);

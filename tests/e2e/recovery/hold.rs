@@ -185,6 +185,16 @@ fn inventory_claims_nothing_about_the_time_that_a_restore_has_lost() {
     assert!(at_lost_time.has("restored from a state before"), "{at_lost_time}");
     let now = lab.run("inventory ls --package till -o json");
     assert!(now.has("packages.list") && !now.has("restored from"), "{now}");
+
+    // An export asks for the time of a machine's last change, which can be the backup's last row.
+    let rows = lab.ok("journal --last 1000 -o jsonl | grep -B 1 cluster.restored");
+    let last_known: serde_json::Value = serde_json::from_str(rows.lines().next().unwrap()).unwrap();
+    let time = &last_known["at"];
+    let at_last_row = lab.run(format!("inventory ls --package till --at {time} -o json"));
+    assert!(
+        at_last_row.has("\"away\"") && !at_last_row.has("restored from"),
+        "{at_last_row}"
+    );
 }
 
 #[test]

@@ -84,7 +84,7 @@ fn archive_text(survey: &Survey, archive: Option<&String>) -> String {
         Some(store) if survey.may_lose_writes => {
             format!("{store} will be replayed; if it is unreadable or incomplete, the cluster starts held")
         }
-        Some(store) => format!("{store} will be replayed"),
+        Some(store) => format!("{store} will be replayed; if it is incomplete, the cluster starts held"),
         None if survey.from_standby && survey.may_lose_writes => {
             "none, so the last revocations may be lost, and the cluster starts held".to_owned()
         }

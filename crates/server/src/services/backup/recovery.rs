@@ -324,10 +324,12 @@ fn found(
     {
         replay.problem = Some(replay::outdated(replay.store_index));
     }
-    target.hold |= survey.may_lose_writes
-        && replay
-            .as_ref()
-            .map_or(survey.from_standby, |replay| !replay.is_complete());
+    let is_unreadable = replay.as_ref().is_some_and(|replay| replay.store_index == 0);
+    target.hold |= match &replay {
+        // Even a majority of the directories may be outdated copies, which only the store can show.
+        Some(replay) => !replay.is_complete() && (survey.may_lose_writes || !is_unreadable),
+        None => survey.may_lose_writes && survey.from_standby,
+    };
     let mut blobs = blobs::Found::default();
     let survivors: Vec<PathBuf> = all
         .iter()
@@ -335,7 +337,6 @@ fn found(
         .collect();
     blobs.take_from_survivors(&database.view()?, &survivors, dir)?;
     // A silent store would hold up the takeover a second time.
-    let is_unreadable = replay.as_ref().is_some_and(|replay| replay.store_index == 0);
     if let Some(source) = source.as_ref().filter(|_| !is_unreadable) {
         blobs.take_from_store(&database.view()?, source, ring, dir, true)?;
     }

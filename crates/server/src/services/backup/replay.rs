@@ -10,7 +10,10 @@ use std::time::Instant;
 use palyra_backup::archive::{Listing, Replayed, SEGMENT_FILE_MAX, Segment, Span, Step, backup_name};
 use palyra_backup::offline::Replay;
 use palyra_control::convert::millis;
+use palyra_pki::ca::BACKDATE_MS;
+use palyra_pki::moment::apart;
 use palyra_pki::{Keyring, layout};
+use palyra_platform::wall_ms;
 use palyra_replica::archive::{self, Outcome, Until};
 use palyra_state::backup::{self, Schedule};
 use palyra_state::{Read, ca, clock};
@@ -112,7 +115,11 @@ fn find_other_history(
     ring: &Keyring,
     own: &Listing,
 ) -> Result<Option<String>, Failure> {
-    let restored_at = backup::restoration(state).map_or(0, |restoration| restoration.at);
+    // A time in the future is from a wrong clock, and would hide every relative.
+    let restored_at = backup::restoration(state)
+        .map(|restoration| restoration.at)
+        .filter(|time| *time <= wall_ms() + BACKDATE_MS)
+        .unwrap_or(0);
     let roots = Vec::from_iter(
         ca::roots(state)
             .iter()
@@ -252,8 +259,24 @@ pub(super) fn replay_until(
     if replayed.stopped_early {
         export_later_rows(database, &whole, problem.as_deref(), dir)?;
         replayed.problem = problem.map(|problem| format!("after that time, {problem}"));
+        if replayed.problem.is_none() {
+            replayed.problem = uncorrected_lead(&whole.view()?);
+        }
     }
     Ok(replayed)
+}
+
+/// The problem of `--until` in an archive whose log time is ahead, and was never set back.
+fn uncorrected_lead(state: &dyn Read) -> Option<String> {
+    let log_ms = palyra_state::clock(state);
+    let now = wall_ms();
+    (log_ms > now + BACKDATE_MS).then(|| {
+        format!(
+            "log time was at least {} ahead of this machine's clock, so the replay may have stopped that much too \
+             early; give --until the time that the journal shows",
+            apart(log_ms, now)
+        )
+    })
 }
 
 /// Writes the journal rows that `whole` has and `database` lacks. `problem` says why `whole` may lack some too.

@@ -97,6 +97,17 @@ fn may_have_issued(r: &dyn Read, restored: &Restoration, command: &Readmit) -> b
     !may_be_retired
 }
 
+/// The latest time at which a lost certificate can have been signed.
+///
+/// That is the time of the restore, if both clusters had the right time. One wrong clock must not lock machines out for
+/// good, so that time counts only where it distinguishes the lost cluster from another one that was restored from it.
+fn latest_signing(r: &dyn Read, restored: &Restoration, shown: &NewCertificate, now: u64) -> u64 {
+    if shown.authority < restored.first_replica && cluster::has(r, Feature::TimeJumps) {
+        return restored.at.max(now);
+    }
+    restored.at
+}
+
 /// Whether an unknown certificate qualifies as one that was lost in a restore.
 #[must_use]
 pub fn may_readmit(r: &dyn Read, command: &Readmit, now: u64) -> bool {
@@ -130,7 +141,7 @@ pub fn may_readmit(r: &dyn Read, command: &Readmit, now: u64) -> bool {
         });
     is_trusted
         && succeeds
-        && signed <= restored.at + SKEW
+        && signed <= latest_signing(r, &restored, shown, now) + SKEW
         && may_have_issued(r, &restored, command)
         && !restored.revoked.contains(&shown.fingerprint())
         && !is_revoked(r, shown)

@@ -182,6 +182,7 @@ pub fn restore(
         ("last_at", meta.clock.to_string()),
         ("state_hash", meta.state_hash.to_string()),
     ];
+    clock::note_jump(base, &mut meta, last.term + 1, at_ms);
     meta.clock = meta.clock.max(at_ms);
     let reached = last.index.max(runs::totals(base).last_fence);
     let age = match restore.correction {

@@ -20,7 +20,7 @@ pub(crate) const EXTRA: Extra = Extra {
         txn.change_all(&ORIGINS, |origin| {
             fix.fields([&mut origin.continued_at, &mut origin.handed_at]);
         });
-        txn.change_all(&ID_TOKENS_OF, |expires_at| fix.fields([expires_at]));
+        txn.change_all(&ID_TOKENS_OF, |expires_at| *expires_at = fix.expiry(*expires_at));
     },
     on_rollout_end: |_, _| {},
     on_operator_removed: |_, _| {},
