@@ -237,6 +237,7 @@ impl Reporter {
         if stored.is_empty() {
             return;
         }
+        self.extra.excerpts.on_session(stored);
         let (connection, device_id) = (connection.clone(), device_id.to_owned());
         let (extra, own, machine) = (Arc::clone(&self.extra), Arc::clone(&self.extra), self.machine);
         let mut changes = extra.facts.subscribe();

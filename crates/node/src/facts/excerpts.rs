@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use palyra_client::link;
-use palyra_types::facts::{CAUSE, CHECK, EXCERPT_INTERVAL, Health, STATE, may_send_excerpt};
+use palyra_types::facts::{CAUSE, CHECK, EXCERPT_INTERVAL, Health, STATE, digest, may_send_excerpt};
 use palyra_types::limits::LOG_TAIL;
 use palyra_types::{Condition, Report};
 use tokio::time::{Instant, timeout_at};
@@ -33,6 +33,8 @@ pub(super) struct Excerpts(Mutex<Sent>);
 #[derive(Clone, Default)]
 struct Sent {
     failing: Failing,
+    /// The digest of the facts that the cluster has accepted last.
+    digest: Vec<u8>,
     /// The agent keeps the cluster's limit itself, so that its link carries no excerpt that the cluster would drop.
     refilled_at: Option<Instant>,
 }
@@ -81,7 +83,16 @@ impl Excerpts {
     pub(super) fn accepted(&self, facts: &Facts, excerpts: usize) {
         let mut sent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         sent.failing = failing(facts, &sent.failing);
+        sent.digest = digest(facts).to_bytes().to_vec();
         sent.charge(excerpts);
+    }
+
+    /// Takes the digest of the cluster's facts. A restored cluster has older ones, and lacks the excerpts since.
+    pub(super) fn on_session(&self, stored: &[u8]) {
+        let mut sent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if sent.digest != stored {
+            sent.failing.clear();
+        }
     }
 }
 
@@ -143,6 +154,17 @@ mod tests {
         assert!(!sent.allows("check.queue") && sent.allows("state.shop"));
         sent.charge(2);
         assert!(!sent.allows("state.shop"));
+    }
+
+    #[test]
+    fn failure_counts_as_sent_only_while_the_cluster_has_its_facts() {
+        let facts = Facts::from([("state.shop".to_owned(), "health=failing".to_owned())]);
+        let excerpts = Excerpts::default();
+        excerpts.accepted(&facts, 1);
+        excerpts.on_session(&digest(&facts).to_bytes());
+        assert_eq!(excerpts.0.lock().unwrap().failing.len(), 1);
+        excerpts.on_session(&digest(&Facts::new()).to_bytes());
+        assert!(excerpts.0.lock().unwrap().failing.is_empty());
     }
 
     #[test]

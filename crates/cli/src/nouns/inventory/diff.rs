@@ -157,7 +157,7 @@ pub(super) async fn run(client: &Client, out: Out, diff: Diff) -> Result {
     }
     if comparison.changes.is_empty() {
         note(if comparison.complete {
-            "the packages are the same at both times"
+            "the reported packages are the same at both times"
         } else {
             "no change is known, but the history covers only a part of that time"
         });

@@ -116,7 +116,7 @@ impl Gap {
     fn of(view: &dyn Read, now: u64) -> Option<Gap> {
         let restoration = backup::restoration(view).filter(|restoration| restoration.last_index != 0)?;
         Some(Gap {
-            times: restoration.known_until(view)..restoration.serves_nodes_since(now),
+            times: restoration.known_until(view) + 1..restoration.serves_nodes_since(now),
             index: restoration.index,
         })
     }
@@ -167,7 +167,7 @@ impl<'a> Survey<'a> {
             let mut left = left_at(&node);
             if let Some(gap) = self.gap.as_ref().filter(|gap| node.last_epoch < gap.index) {
                 // The restored cluster has closed a session that it never had.
-                left = left.min(gap.times.start.max(1));
+                left = left.min(gap.times.start);
             }
             machine.offline_since_ms = if left < self.at { left } else { 0 };
         }
