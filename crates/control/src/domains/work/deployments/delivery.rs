@@ -107,11 +107,14 @@ fn is_in_doubt(view: &dyn Read, (name, serial): (&str, u64), bundle: &str) -> bo
     if restoration.has_lost(serial) {
         return true;
     }
-    let exists = vault::secret(view, name).is_some_and(|secret| secret.serial == serial);
-    exists
-        && deployments::all(view)
-            .iter()
-            .any(|deployment| deployment.is_restored && deployment.bundle == bundle)
+    let Some(secret) = vault::secret(view, name).filter(|secret| secret.serial == serial) else {
+        return false;
+    };
+    let team = secret.service().map_or("", |scope| scope.team.as_str());
+    deployments::all(view)
+        .iter()
+        .filter(|deployment| deployment.teams.as_ref().is_none_or(|teams| teams.has(team)))
+        .any(|deployment| deployment.is_restored && deployment.bundle == bundle)
 }
 
 impl Control {

@@ -5,6 +5,7 @@
 
 use std::sync::OnceLock;
 
+use palyra_bundle::Report;
 use palyra_state::deployments::{self, Deployment, Revision, Set};
 use palyra_state::names::KEYS;
 use palyra_state::policy::Principal;
@@ -127,8 +128,9 @@ impl Plan {
         let all = deployments::all(view.whole());
         let of_choices = all
             .iter()
-            .filter(|other| other.bundle == KEYS && deployment.bundle != KEYS && other.teams.is_none())
-            .map(|other| Matcher::new(&other.selector, None))
+            .filter(|other| other.bundle == KEYS && deployment.bundle != KEYS)
+            .filter(|other| has_teams || other.teams.is_none())
+            .map(|other| Matcher::new(&other.selector, other.teams.as_ref()))
             .collect();
         let rivals = all
             .into_iter()
@@ -223,7 +225,11 @@ impl Plan {
             .iter()
             .any(|matcher| matcher.matches(view.whole(), id));
         let has_bundle = reported.bundles().any(|(name, _)| name == self.deployment.bundle);
-        let has_choices = reported.bundles().any(|(name, _)| name == KEYS);
+        // A machine that cannot use one of its choices reports only their state, but trusts their keys.
+        let has_choices = reported.bundles().any(|(name, _)| name == KEYS)
+            || reported
+                .states()
+                .any(|(name, state)| name == KEYS && Report::parse(state).highest.is_some());
         is_selected && reported.values.contains_key(facts::AUDIENCE) && !has_choices && !has_bundle
     }
 
