@@ -133,6 +133,12 @@ impl Reserve {
         result
     }
 
+    /// The number of spares that are left.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.spares().len()
+    }
+
     /// Deletes the reserve.
     pub fn remove(&self) {
         let _ = fs::remove_dir_all(&self.dir);

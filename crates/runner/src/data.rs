@@ -176,7 +176,7 @@ fn usage(bundle: &str, suffix: &str) -> io::Result<Usage> {
     Ok(Usage { bytes, inodes })
 }
 
-fn free_bytes(dir: &Path) -> io::Result<u64> {
+pub(super) fn free_bytes(dir: &Path) -> io::Result<u64> {
     let disk = nix::sys::statvfs::statvfs(dir)?;
     let free = disk.blocks_available() as u128 * disk.fragment_size() as u128;
     Ok(u64::try_from(free).unwrap_or(u64::MAX))

@@ -18,7 +18,7 @@ use palyra_capability::sys::protected::check_owner;
 use palyra_capability::{self as capability, Action};
 
 use super::steps::{self, Refusal};
-use super::{Activate, Request, Settings, data, keys, secrets, serve, store, system, system_files};
+use super::{Activate, Request, Settings, data, guard, keys, secrets, serve, store, system, system_files};
 use crate::containers::Container;
 
 /// Checks that the owner's list, as it is now, lets the bundle's signers act as root.
@@ -87,7 +87,7 @@ pub(super) fn install(
         }
         let staged = store().installed(&name, &copy);
         match name.as_str() {
-            KEYS => keys::replace(settings, &new, &staged.dir)?,
+            KEYS => {}
             AGENT => try_runner(&staged.dir.join(AGENT))
                 .map_err(|why| unusable(format!("it does not work as the runner: {why}")))?,
             _ => {
@@ -97,7 +97,15 @@ pub(super) fn install(
         }
         store().seal(&new, &copy)?;
         system::restore_modes(&staged, &new)?;
+        // A list takes effect at once, so only its record follows, which can be written even on a full disk.
+        if name == KEYS {
+            keys::replace(settings, &new, &staged.dir)?;
+        }
         store().update(&name, |state| state.install(copy, new.trial.is_some()))?;
+        // After a rehearsal, the time for unpacking an image must not count towards the guard's.
+        if guard::is_armed(&name) {
+            guard::restart(&name)?;
+        }
         tracing::info!("installed {}", new.id());
         Ok(())
     })

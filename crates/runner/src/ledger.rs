@@ -16,6 +16,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use palyra_bundle::system_file::overlaps;
@@ -172,6 +173,32 @@ impl Ledger {
                 present => place.check_writable(present.as_ref()),
             });
             checked.map_err(|error| format!("{} cannot be written: {error}", file.path))?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the bundle's originals could be restored, and its files then be written again. On a disk that
+    /// `is_full`, the spares must do for both, and a directory that was removed cannot be created again.
+    pub fn check_way_back(&self, bundle: &str, is_full: &dyn Fn(&Path) -> bool) -> Result<(), String> {
+        /// The original is put back and stored again, and the file is written.
+        const SPARES_PER_FILE: usize = 3;
+        /// The guard's unit, and the record before and after each direction.
+        const OTHER_SPARES: usize = 6;
+        let record = self.record(bundle)?;
+        let needed = record.owned.len() * SPARES_PER_FILE + OTHER_SPARES;
+        let has_spares = record.directories.is_empty() && needed <= Reserve::of(&self.spares).count();
+        let device = |dir: &Path| dir.metadata().ok().map(|found| found.dev());
+        for path in record.paths() {
+            let file = self.root.join(path.trim_start_matches('/'));
+            for dir in [files::folder_of(&file), &self.dir] {
+                let is_covered = has_spares && device(dir) == device(&self.spares);
+                if is_full(dir) && !is_covered {
+                    return Err(format!(
+                        "the disk of {} is too full to write the files again; free some space",
+                        dir.display()
+                    ));
+                }
+            }
         }
         Ok(())
     }

@@ -53,7 +53,7 @@ use palyra_bundle::saved::cipher::Key;
 use palyra_bundle::{Choices, Delivery, Installed, Manifest, Store, Trust};
 pub use palyra_capability::DEFINITIONS;
 use palyra_capability::sys::protected::{check_not_owned_by, check_owner};
-use palyra_capability::{Capability, Fault, Program, RunAs};
+use palyra_capability::{Capability, Fault, Program, RunAs, standard};
 use serde::{Deserialize, Serialize};
 
 /// Only root and the agent's group can connect.
@@ -166,6 +166,22 @@ impl Settings {
     pub fn choices(&self) -> Option<Choices> {
         check_owner(&self.trusted_keys, "root").ok()?;
         Trust::read(&self.trusted_keys).ok()?.choices().cloned()
+    }
+
+    /// Whether the owner's choices have `logs.read` in `without`. Blocks.
+    pub fn leaves_out_logs(&self) -> bool {
+        let without = self.choices().map(|choices| choices.without).unwrap_or_default();
+        without.iter().any(|name| name == standard::LOGS_READ)
+    }
+
+    /// Opens the logs that bundles share to `logs.read`, unless the owner has left that capability out. Blocks.
+    pub fn open_shared_logs(&self, all: &mut Vec<Capability>) {
+        let is_defined = all
+            .iter()
+            .any(|capability| capability.name == standard::LOGS_READ);
+        if is_defined || !self.leaves_out_logs() {
+            standard::open_logs(all, &units_with_shared_logs());
+        }
     }
 
     /// Adds the capabilities of the owner's choices to those that were loaded from files. Blocks.

@@ -7,7 +7,7 @@
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::process::Stdio;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use palyra_bundle::output::Mask;
 use palyra_capability::text::without_colours;
@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt, BufReader, Split};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{Instant, sleep_until};
 
-use crate::logs::{Entry, LogRead, SharedUnits, selection};
+use crate::logs::{Entry, LogRead, SharedUnits, micros, selection};
 use crate::serve::PATH;
 use crate::{Settings, secrets};
 
@@ -127,11 +127,6 @@ pub(super) async fn serve(settings: &Settings, query: &Query, agent: &UnixStream
 /// A time as journalctl takes it.
 fn timestamp(time_us: u64) -> String {
     format!("@{}.{:06}", time_us / 1_000_000, time_us % 1_000_000)
-}
-
-fn micros(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH)
-        .map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
 }
 
 impl Reader<'_> {

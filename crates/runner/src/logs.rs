@@ -5,9 +5,8 @@
 //! anything is cut; the log of a unit that only its bundle has opened starts with [`RESTRICTED_LOG`], so that the
 //! cluster hides it from viewers.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use palyra_bundle::explain;
 use palyra_bundle::output::{self, Mask};
@@ -45,10 +44,10 @@ pub(super) fn last_output(settings: &Settings, bundle: &str, names: &[String]) -
         let heading = format!("-- {} of {bundle}@{}", service.name, copy.version);
         if shared.is_closed {
             parts.push(format!(
-                "{heading}: the owner allows only jobs of {LOGS_READ} to read its log --\n"
+                "{heading}: the owner allows at most jobs of {LOGS_READ} to read its log --\n"
             ));
         } else if service.share_logs || shared.listed.contains(&unit) {
-            let text = printable(&mask, &read_since_written(&unit)?);
+            let text = printable(&mask, &read_since_written(bundle, &unit)?);
             parts.push(format!("{heading} --\n{text}\n"));
         } else {
             parts.push(format!(
@@ -112,7 +111,8 @@ fn printable(mask: &Mask, text: &str) -> String {
 pub(super) struct SharedUnits {
     /// Those that the owner lists for `logs.read`, with and without `.service`.
     pub(super) listed: Vec<String>,
-    /// Whether the owner's `logs.read` asks for consent, or is another program. Bundles then share nothing either.
+    /// Whether the owner's `logs.read` asks for consent, is another program, or is left out on purpose. Bundles then
+    /// share nothing either.
     is_closed: bool,
 }
 
@@ -128,7 +128,7 @@ impl SharedUnits {
         let unasked = entry.filter(|capability| !capability.local_mediation);
         let listed = unasked.map_or(&[][..], standard::log_units).to_vec();
         SharedUnits {
-            is_closed: entry.is_some() && listed.is_empty(),
+            is_closed: listed.is_empty() && (entry.is_some() || settings.leaves_out_logs()),
             listed,
         }
     }
@@ -137,7 +137,7 @@ impl SharedUnits {
     pub(super) fn find(&self, typed: &str) -> Result<String, String> {
         if self.is_closed {
             return Err(format!(
-                "the owner allows only jobs of {LOGS_READ}: palyra node invoke NODE {LOGS_READ}"
+                "the owner allows at most jobs of {LOGS_READ}: palyra node invoke NODE {LOGS_READ}"
             ));
         }
         let mut all = [self.listed.clone(), units_with_shared_logs()].concat();
@@ -163,15 +163,45 @@ impl SharedUnits {
 }
 
 /// The last lines since the unit was written. Earlier ones may have a secret that the machine no longer knows.
-fn read_since_written(unit: &str) -> Result<String, String> {
-    let Ok(file) = Path::new(UNITS).join(unit).metadata() else {
+fn read_since_written(bundle: &str, unit: &str) -> Result<String, String> {
+    let Ok(written) = Path::new(UNITS)
+        .join(unit)
+        .metadata()
+        .and_then(|file| file.modified())
+    else {
         return Ok(String::new());
     };
-    let written_us = file.mtime() * 1_000_000 + file.mtime_nsec() / 1_000;
-    last_lines(
-        &[format!("_SYSTEMD_UNIT={unit}")],
-        written_us.try_into().unwrap_or(0),
-    )
+    let since = secrets::masked_since_if_ahead(bundle).map_or(written, |masked| masked.max(written));
+    last_lines(&[format!("_SYSTEMD_UNIT={unit}")], micros(since))
+}
+
+/// The microseconds since 1970, in which the journal counts.
+pub(super) fn micros(time: SystemTime) -> u64 {
+    let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// A time that is later than the recent output of a bundle's services, even if the clock has been set back since.
+pub(super) fn end_of_output(bundle: &str) -> SystemTime {
+    let units = format!("--unit={}", unit(&label(bundle, "*")));
+    let options = [&units, "--output=json", "--output-fields=PRIORITY", "--quiet"];
+    // A search by time can miss entries in a journal whose times are out of order, so the newest ones are read too.
+    let mut printed = String::new();
+    for range in ["--since=now", "--lines=1000"] {
+        printed += &call("journalctl", &[&options[..], &[range]].concat()).unwrap_or_default();
+        printed.push('\n');
+    }
+    end_of_entries(&printed)
+}
+
+fn end_of_entries(printed: &str) -> SystemTime {
+    let entries = printed.lines().filter_map(|line| serde_json::from_str(line).ok());
+    let latest_us = entries.filter_map(|fields| time_us(&fields)).max();
+    UNIX_EPOCH + Duration::from_micros(latest_us.map_or(0, |time| time + 1))
+}
+
+fn time_us(fields: &Value) -> Option<u64> {
+    fields["__REALTIME_TIMESTAMP"].as_str()?.parse().ok()
 }
 
 /// The last lines that journalctl selects with these arguments, from the time `since_us`.
@@ -201,7 +231,7 @@ impl Entry {
         let fields: Value = serde_json::from_str(line).ok()?;
         Some(Entry {
             cursor: fields["__CURSOR"].as_str()?.to_owned(),
-            time_us: fields["__REALTIME_TIMESTAMP"].as_str()?.parse().ok()?,
+            time_us: time_us(&fields)?,
             // Podman's monitor keeps the line break.
             text: message(&fields["MESSAGE"])?
                 .trim_end_matches(['\n', '\r'])
@@ -313,4 +343,17 @@ pub(super) fn mask_check(mask: &Mask, result: &mut StoredResult) {
         result.payload = serde_json::json!([code, mask.apply(&text)]).to_string();
     }
     result.error_message = mask.apply(&result.error_message);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_ends_after_its_latest_entry_even_if_the_clock_was_set_back() {
+        let entry = |time_us: u64| format!("{{\"__REALTIME_TIMESTAMP\":\"{time_us}\"}}\n");
+        let printed = [entry(5), entry(900), "-- No entries --\n".to_owned(), entry(7)].concat();
+        assert_eq!(micros(end_of_entries(&printed)), 901);
+        assert_eq!(end_of_entries(""), UNIX_EPOCH);
+    }
 }

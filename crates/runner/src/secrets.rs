@@ -13,7 +13,7 @@ use palyra_bundle::output::Mask;
 use palyra_bundle::{Config, Installed, Manifest, Service, Template, Variable, secret_of};
 use palyra_host::files::{self, Folder};
 
-use super::{SOCKET, STORE, store, units};
+use super::{SOCKET, STORE, logs, store, units};
 use crate::services::{DIRECTORY, label};
 
 fn directory(bundle: &str) -> PathBuf {
@@ -31,8 +31,23 @@ pub(super) fn masked_since(bundle: &str) -> SystemTime {
     found.and_then(|found| found.modified()).unwrap_or(UNIX_EPOCH)
 }
 
+/// The time of [`masked_since`], if it was in the future when it was set.
+pub(super) fn masked_since_if_ahead(bundle: &str) -> Option<SystemTime> {
+    let marker = fs::metadata(deletion_marker(bundle)).ok()?;
+    marker
+        .modified()
+        .ok()
+        .filter(|_| marker.mtime() > marker.ctime() + 1)
+}
+
+/// Records that the output so far may have a value which is being deleted. If the clock has been set back, some of
+/// that output is dated in the future.
+pub(super) fn mark_deletion(bundle: &str) {
+    set_masked_since(bundle, logs::end_of_output(bundle).max(SystemTime::now()));
+}
+
 /// If the marker cannot be written, the time of the directory stands in for it, which every deletion changes.
-pub(super) fn set_masked_since(bundle: &str, time: SystemTime) {
+fn set_masked_since(bundle: &str, time: SystemTime) {
     let path = deletion_marker(bundle);
     let marked = files::open_append(&path, Folder::Data)
         .and_then(|file| file.set_modified(time).and_then(|()| file.sync_all()));
@@ -201,7 +216,7 @@ pub(super) fn collect(bundle: &str) {
 
 fn remove(bundle: &str, name: &str) -> Result<(), String> {
     if secret_of(name).is_some() {
-        set_masked_since(bundle, SystemTime::now());
+        mark_deletion(bundle);
     }
     let path = directory(bundle).join(name);
     let removed = fs::remove_file(&path).and_then(|()| files::sync_parent(&path));

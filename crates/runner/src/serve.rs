@@ -30,7 +30,7 @@ use super::logs::{self, LogRead};
 use super::steps::{self, Refusal};
 use super::{
     DEFINITIONS, JOBS, Request, Run, SERIAL_FILE, SOCKET, Settings, activity, copies, copy_of, guard, import,
-    job_file, log_stream, os, saved, secrets, services, system_files, units_with_shared_logs,
+    job_file, log_stream, os, saved, secrets, services, system_files,
 };
 
 /// The version of the runner. It is set for jobs, and for an upgraded runner, which must not choose a version again.
@@ -223,7 +223,7 @@ fn find(settings: &Settings, request: &Run) -> std::result::Result<Definition, S
     let entry = all.iter().find(|capability| capability.name == *name);
     let listed_units = entry.map_or(&[][..], standard::log_units).to_vec();
     if name == standard::LOGS_READ {
-        standard::open_logs(&mut all, &units_with_shared_logs());
+        settings.open_shared_logs(&mut all);
     }
     match (
         all.into_iter().find(|capability| capability.name == *name),

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use palyra_bundle::life::switch::{self, Found, Step, Wanted};
 use palyra_bundle::{AGENT, KEYS, Trial, Unpacked, explain};
@@ -156,9 +156,11 @@ pub(super) fn rehearse(name: &str, sources: Option<&BTreeSet<String>>) -> Result
             return Err(Refusal::NotStarted(format!("the root runner lacks {name}")));
         };
         let copy = store().installed(name, current);
-        system_files::difference(&copy).map_err(Refusal::NotStarted)?;
+        // A file that could not be written again stays out of the rehearsal.
+        let unwritable = system_files::underivable(&copy).map_err(Refusal::NotStarted)?;
+        system_files::check_way_back(name)?;
         guard::arm(name, &trial)?;
-        system_files::restore(&copy, sources)?;
+        system_files::restore(&copy, sources, &unwritable)?;
         Ok(guard::restart(name)?)
     })
 }
@@ -274,13 +276,13 @@ fn perform_one(settings: &Settings, request: &Activate, found: &Found, step: Ste
         }
         Step::RewriteUnits(copy) => {
             let copy = store().installed(name, &copy);
-            let restored = system_files::restore(&copy, Some(&BTreeSet::new()));
+            let restored = system_files::restore(&copy, Some(&BTreeSet::new()), &[]);
             units::rewrite(settings, &copy).and(restored)?;
         }
         Step::RestartServices => {
             units::restart(name)?;
             // The old processes had the withdrawn values until now.
-            secrets::set_masked_since(name, SystemTime::now());
+            secrets::mark_deletion(name);
         }
         Step::FailAsMissing if !request.is_healthy && found.state.has_undone_trial() => {
             return Err(Refusal::Undone);

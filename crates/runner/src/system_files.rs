@@ -273,7 +273,12 @@ pub(super) fn run(request: &Activate, copy: Option<&Installed>) -> Result<(), St
 }
 
 /// Restores the originals of the files of `copy` that have one of the secrets with these sources, or else of all.
-pub(super) fn restore(copy: &Installed, sources: Option<&BTreeSet<String>>) -> Result<(), String> {
+/// The paths in `except` stay as they are.
+pub(super) fn restore(
+    copy: &Installed,
+    sources: Option<&BTreeSet<String>>,
+    except: &[String],
+) -> Result<(), String> {
     if !are_owned_by(&copy.name) {
         return Ok(());
     }
@@ -285,7 +290,8 @@ pub(super) fn restore(copy: &Installed, sources: Option<&BTreeSet<String>>) -> R
     let head = copy.head().ok().filter(|_| sources.is_some());
     let files = head.iter().flat_map(|head| &head.manifest().system_files);
     let kept = Vec::from_iter(files.filter(|file| !file.secrets.iter().any(is_withdrawn)));
-    let is_dropped = |path: &str| kept.iter().all(|file| file.path != path);
+    let is_dropped =
+        |path: &str| kept.iter().all(|file| file.path != path) && except.iter().all(|other| other != path);
     if !ledger().record(&copy.name)?.paths().any(|path| is_dropped(path)) {
         return Ok(());
     }
@@ -293,6 +299,18 @@ pub(super) fn restore(copy: &Installed, sources: Option<&BTreeSet<String>>) -> R
     let mut record = changed.inspect_err(|_| reload_after_failure(&copy.name))?;
     drop(reload(&mut record));
     ledger().save(&copy.name, &record)
+}
+
+/// The paths of `copy` whose files cannot be derived any more, as after their owner was deleted.
+pub(super) fn underivable(copy: &Installed) -> Result<Vec<String>, String> {
+    Ok(Derived::of(copy)?.failures.into_keys().collect())
+}
+
+/// Fails if a full disk could keep the bundle's files from being written again after a rehearsal.
+pub(super) fn check_way_back(bundle: &str) -> Result<(), String> {
+    const ENOUGH_BYTES: u64 = 1 << 20;
+    let is_full = |dir: &Path| crate::data::free_bytes(dir).is_ok_and(|free| free < ENOUGH_BYTES);
+    ledger().check_way_back(bundle, &is_full)
 }
 
 /// Has the units read the files that did go back although another one has failed. Otherwise a firewall would keep the

@@ -151,3 +151,20 @@ stuck_original() {
     await 120 "the original" says '^original$' on till-1 'cat /etc/acme/motd'
     echo "one original could not go back in an undo, but the firewall was reloaded, and the machine came back"
 }
+
+# The original cuts the machine off, and another file of the bundle cannot be written again.
+underivable_file() {
+    local earlier
+    earlier=$(on till-1 'cat /etc/nftables.conf')
+    blocking_rules | on till-1 'systemctl start nftables; useradd gone; cat >/etc/nftables.conf'
+    mkdir acme-open
+    echo 'flush ruleset' >acme-open/rules
+    printf '%s\n' '[[file]]' 'path = "/etc/owned"' 'source = "rules"' 'owner = "gone"' | push_firewall acme-open 1
+    says '1 of 1 succeeded' palyra bundle install acme-open@1 --node till-1 --yes
+    on till-1 'userdel gone'
+    fails 12 '' palyra bundle uninstall acme-open --node till-1 --yes
+    comes_back
+    on till-1 'useradd gone; cat >"$(grep -l drop /etc/palyra-originals/*)"' <<<"$earlier"
+    await 120 "the uninstall" uninstall acme-open
+    echo "an uninstall that would have cut the machine off failed, although one file could not be written again"
+}

@@ -7,7 +7,8 @@ set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
 : "${PALYRA_BIN:?names the directory of palyrad, palyra and palyra-agent}"
 # `held_restore` comes last, because it leaves only one replica.
-cases=${*:-standby masked_logs stuck_data stuck_original archived_copies team_view held_restore}
+cases=${*:-standby masked_logs stuck_data stuck_original underivable_file owner_choices archived_copies team_view
+    cancelled_restore held_restore}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-pairs.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR
@@ -16,6 +17,7 @@ source=$PWD
 . tests/lib.sh
 . tests/suites/pairs/system_files.sh
 . tests/suites/pairs/saved_data.sh
+. tests/suites/pairs/owner.sh
 
 lab() { "$source/cluster/lab" "$@"; }
 on() { lab shell "$1" bash -euc "$2"; } # on MACHINE SCRIPT

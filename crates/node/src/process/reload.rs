@@ -365,8 +365,8 @@ impl Reloader {
                 None => own.push(entry),
             }
         }
-        if palyra_runner::Settings::of(self.data.dir()).is_some() {
-            capability::standard::open_logs(&mut own, &palyra_runner::units_with_shared_logs());
+        if let Some(settings) = palyra_runner::Settings::of(self.data.dir()) {
+            settings.open_shared_logs(&mut own);
         }
         let refused = bundles.iter().filter(|bundle| !bundle.problem.is_empty());
         obstacles.extend(refused.map(|bundle| format!("the bundle {}: {}", bundle.name, bundle.problem)));

@@ -49,7 +49,8 @@ use_storage() { # use_storage DRIVER DIRECTORY
 }
 
 # No program can set the time of a file's last change, so this notices every edit without reading the contents.
-fingerprint() { (cd "$store/root" && find . -exec stat -c '%n %s %Z %f %u' {} + | sort | sha256sum); }
+# The temporary files of a long list are in memory, or a full disk would make an intact image look damaged.
+fingerprint() { (cd "$store/root" && find . -exec stat -c '%n %s %Z %f %u' {} + | TMPDIR=$work sort | sha256sum); }
 
 is_intact() { [ -d "$store/root" ] && [ "$(cat "$store/complete" 2>/dev/null)" = "$(fingerprint)" ]; }
 

@@ -125,6 +125,25 @@ fn nothing_is_written_unless_every_path_can_be() {
 }
 
 #[test]
+fn full_disk_allows_a_rehearsal_only_if_the_spares_cover_both_ways() {
+    let machine = Machine::new();
+    let on_full_disk = |bundle| machine.ledger.check_way_back(bundle, &|_| true);
+    machine.set("small", &[("/etc/small", "1")]).unwrap();
+    assert!(on_full_disk("small").unwrap_err().contains("too full"));
+    Reserve::of(&machine.ledger.spares).fill().unwrap();
+    assert_eq!(on_full_disk("small"), Ok(()));
+
+    machine.set("nested", &[("/etc/new/file", "1")]).unwrap();
+    let paths = Vec::from_iter((0..7).map(|number| format!("/etc/large-{number}")));
+    let files = Vec::from_iter(paths.iter().map(|path| (path.as_str(), "1")));
+    machine.set("large", &files).unwrap();
+    for bundle in ["nested", "large"] {
+        assert!(on_full_disk(bundle).is_err(), "{bundle}");
+        assert_eq!(machine.ledger.check_way_back(bundle, &|_| false), Ok(()));
+    }
+}
+
+#[test]
 fn record_keeps_its_format() {
     let text = include_str!("../../tests/golden/system-files.json");
     let record: Record = serde_json::from_str(text).unwrap();
