@@ -105,6 +105,8 @@ tools() {
     find .ansible/cp -type s -exec ssh -q -S {} -O exit none.palyra \;
 
     example ssh '"web"' | define till-1 ports
+    # After the many changes of the earlier parts, the cluster may take only one report a minute from this machine.
+    await 180 "the cluster to list the port" says 'registered.*yes' on till-1 'palyra-agent reload'
     on till-1 'systemd-run -q python3 -m http.server -b 127.0.0.1 -d /srv 8080'
     await 60 "the web server" on till-1 'curl -f 127.0.0.1:8080'
     listen ssh 'palyra node connect'
