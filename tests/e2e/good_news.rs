@@ -16,6 +16,8 @@ const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/good_news.txt");
 /// A row of the table, with its report.
 struct Row {
     report: String,
+    /// Whether the healthy cluster of these tests can print the report.
+    is_read: bool,
     good: String,
     /// The columns after the first.
     rest: Vec<String>,
@@ -24,13 +26,16 @@ struct Row {
 fn rows() -> Vec<Row> {
     let mut rows = Vec::new();
     let mut report = String::new();
+    let mut is_read = false;
     for line in std::fs::read_to_string(TABLE).unwrap().lines() {
-        if let Some(name) = line.strip_prefix("== ") {
+        if let Some(name) = line.strip_prefix("== ").or(line.strip_prefix("-- ")) {
             name.clone_into(&mut report);
+            is_read = line.starts_with("==");
         } else if !line.is_empty() && !line.starts_with('#') {
             let mut columns = line.split('|').map(|column| column.trim().to_owned());
             rows.push(Row {
                 report: report.clone(),
+                is_read,
                 good: columns.next().unwrap(),
                 rest: columns.collect(),
             });
@@ -263,7 +268,8 @@ const NEEDS_OTHER_SETTINGS: [&str; 6] = [
 
 #[test]
 fn every_statement_of_a_healthy_cluster_has_a_row() {
-    let rows = rows();
+    let mut rows = rows();
+    rows.retain(|row| row.is_read);
     let cluster = Healthy::start();
     let mut reports: Vec<&str> = rows.iter().map(|row| row.report.as_str()).collect();
     reports.dedup();
@@ -325,7 +331,7 @@ fn every_row_names_a_fault_or_a_test_that_exists() {
         let fault = row.rest[0].as_str();
         let is_known = match fault.strip_prefix("see ") {
             Some(test) => has_test(test),
-            None => fault == "fact" || (FAULTS.contains(&fault) && row.rest.len() == 3),
+            None => fault == "fact" || (row.is_read && FAULTS.contains(&fault) && row.rest.len() == 3),
         };
         assert!(is_known, "{}: {fault}", row.good);
     }
