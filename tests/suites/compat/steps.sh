@@ -212,3 +212,47 @@ END
     cli deployment rm app --yes
     cli team unassign till
 }
+
+steps_0.5.0() {
+    local name
+    cli commands
+    cli can-i read
+    cli can-i --list
+    cli token create deployer --allow read,deploy=app
+    token=$(last token) http GET /v1/{rights,saved-data,inventory,secrets}
+    cli operator add lee --role operator --expires 30d --out lee.json
+    cli operator transfer lee --to kim --dry-run
+    http GET /v1/operators/lee/removal
+    cli cluster set r1 --availability-zone north --yes
+    cli cluster drill --replica r1 --for 10s --yes
+    cli cluster open
+
+    cli inventory ls --package openssl
+    cli inventory describe till
+    cli node health till --history
+    http GET /v1/nodes/till/{failures,inventory}
+
+    mkdir sales
+    cat >sales/bundle.toml <<END
+name = "sales"
+version = "1"
+service = [{name = "till", program = "sleep", args = ["600"], save = {paths = ["sales"], method = "lock"}}]
+END
+    palyra bundle pack sales --key signer --out sales.bundle >/dev/null 2>&1
+    palyra bundle push sales.bundle >/dev/null 2>&1
+    palyra deployment set sales --bundle sales@1 -l site=oslo --yes --no-wait >/dev/null 2>&1
+    cli data save sales --every 1h --keep 3
+    cli data ls
+    cli data restore sales till --yes
+    cli data save sales --off
+    cli deployment rm sales --yes
+
+    palyra pairing key create boxes --uses 2 --approve --file boxes.key >/dev/null 2>&1
+    for name in broken spare; do
+        start $name bin/palyra node run --data-dir $name --name $name --ticket-file boxes.key --transport grpc
+        await 60 "a job on $name" palyra node invoke $name echo --timeout 5s
+    done
+    cli node replace broken spare --dry-run
+    cli node replace broken spare --reason water --yes
+    cli node replace missing till --yes
+}

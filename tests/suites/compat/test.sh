@@ -7,7 +7,7 @@
 # shellcheck disable=SC2218 # cluster/lib.sh defines palyra, and the self-test replaces it.
 set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
-releases=(6d513a2 f36e38c ddfb04c)
+releases=(6d513a2 f36e38c ddfb04c 0.5.0)
 record=
 if [ "${1:-}" = --record ]; then
     record=$2

@@ -46,11 +46,11 @@ VOLATILE = (
     "out.last.ordinal",
     # Measurements, and times that are stored in the background.
     r"(last_seen_|contact_|oldest_approval_)?age_ms|(last_seen|(last_)?used|oldest)_at(_ms)?|clock_skew_ms|lag",
-    r"link.(\w+_bytes|round_trip_ms)|acknowledged.\w+",
+    r"link.(\w+_bytes|\w+_percent|round_trip_ms)|acknowledged.\w+",
     # The build, and the machine, whose full or slow disk would be a warning.
     r"out.commit|disk_\w+|facts|platform|install(_warning)?|replicas.conditions|out.warnings",
     # Random values.
-    "kek_id|pin|sas",
+    "kek_id|pin|sas|old_name_after",
 )
 IS_VOLATILE = re.compile(rf"\.({'|'.join(VOLATILE)})$")
 TYPES = {int: "<number>", float: "<number>", list: "<list>", dict: "<object>", bool: "<boolean>"}
