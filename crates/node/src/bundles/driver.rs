@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use super::drift::Inspector;
 use super::fetch::{DOWNLOADED, Fetched};
 use super::observe::Observer;
-use super::saved::Download;
+use super::saved::FirstData;
 use super::{Context, Job, names, services, stage};
 use crate::{runner_client, survey};
 
@@ -36,7 +36,7 @@ pub(super) struct Waiter {
     pub(super) fetched: Option<Fetched>,
     pub(super) delivery: Option<Delivery>,
     /// The saved data that must be in place before the first start.
-    pub(super) saved: Option<Download>,
+    pub(super) saved: Option<FirstData>,
     pub(super) reply: oneshot::Sender<Reply>,
 }
 
@@ -271,7 +271,7 @@ impl Driver {
         let copy = self.context.bundles.store.installed(&self.name, &copy);
         blocking(move || runner_client::install(&copy, values)).await?;
         match saved {
-            Some(saved) => saved.restore().await,
+            Some(saved) => saved.restore(&self.context).await,
             None => Ok(()),
         }
     }

@@ -43,7 +43,7 @@ struct Change {
     postpone_limit: Duration,
     fetched: Option<Fetched>,
     delivery: Option<Delivery>,
-    saved: Option<saved::Download>,
+    saved: Option<saved::FirstData>,
 }
 
 /// The capabilities of a node with this list of trusted keys.

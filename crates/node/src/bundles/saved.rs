@@ -45,7 +45,7 @@ pub(crate) struct Saver {
 }
 
 /// A downloaded copy. Dropping it deletes the file.
-pub(super) struct Download {
+struct Download {
     request: RestoreData,
     path: PathBuf,
 }
@@ -54,6 +54,13 @@ impl Drop for Download {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.path);
     }
+}
+
+/// The copy that an installation has downloaded, to be restored before the first start.
+pub(super) struct FirstData {
+    download: Download,
+    /// Whether the machine has never had the bundle, so that it cannot have newer data.
+    is_new_machine: bool,
 }
 
 /// The saving task's state for one bundle.
@@ -172,7 +179,7 @@ async fn download(
 /// Downloads the copy that must be in place before the first start of this version, if the cluster has one.
 ///
 /// Errors: the outcome of an installation that must not begin.
-pub(super) async fn before_first_start(job: &Job, new: &Manifest) -> Result<Option<Download>, Outcome> {
+pub(super) async fn before_first_start(job: &Job, new: &Manifest) -> Result<Option<FirstData>, Outcome> {
     let context = &job.context;
     if new.services.is_empty() || matches!(context.bundles.store.current(&new.name), Ok(Some(_))) {
         return Ok(None);
@@ -200,20 +207,42 @@ pub(super) async fn before_first_start(job: &Job, new: &Manifest) -> Result<Opti
         );
     };
     let downloaded = download(context, &new.name, pending, &show).await;
-    downloaded.map(Some).map_err(failed)
+    Ok(Some(FirstData {
+        download: downloaded.map_err(failed)?,
+        is_new_machine,
+    }))
+}
+
+impl FirstData {
+    /// Restores the copy, unless an admin has cancelled that since the download began.
+    pub(super) async fn restore(&self, context: &Context) -> palyra_bundle::Result<()> {
+        let request = &self.download.request;
+        let Some(present) = context.saver.ask(&request.bundle, "").await.restore else {
+            return Ok(());
+        };
+        if present.id != request.id {
+            return Err(not_restored("another copy has been chosen meanwhile"));
+        } else if present.only_before_first_start && !self.is_new_machine {
+            return Err(not_restored(&suspension(&request.bundle)));
+        }
+        self.download.restore().await
+    }
 }
 
 impl Download {
     /// Has the runner put the data in place. The task that saves confirms that to the cluster later.
-    pub(super) async fn restore(&self) -> palyra_bundle::Result<()> {
+    async fn restore(&self) -> palyra_bundle::Result<()> {
         let restored = runner_client::restore_data(self.request.clone(), &self.path).await;
-        restored.map_err(|cause| palyra_bundle::Error {
-            code: code::IO,
-            message: format!("the saved data were not restored: {cause}"),
-            next:
-                "an admin chooses another copy with `palyra data restore BUNDLE NODE`, or none with --cancel"
-                    .to_owned(),
-        })
+        restored.map_err(|cause| not_restored(&cause))
+    }
+}
+
+fn not_restored(cause: &str) -> palyra_bundle::Error {
+    palyra_bundle::Error {
+        code: code::IO,
+        message: format!("the saved data were not restored: {cause}"),
+        next: "an admin chooses another copy with `palyra data restore BUNDLE NODE`, or none with --cancel"
+            .to_owned(),
     }
 }
 

@@ -60,7 +60,7 @@ pub(crate) fn restore(
         let has_begun = fs::read_to_string(unpacked.join(ID)).is_ok_and(|begun| begun == request.id);
         if !has_begun && let Err(error) = unpack(request, from, &manifest, &unpacked) {
             let _ = data::remove(&unpacked);
-            return Err(format!("nothing was replaced, because the copy is unusable: {error}").into());
+            return Err(format!("nothing was replaced, because the copy was not unpacked: {error}").into());
         }
         while_stopped(&Vec::from_iter(units::present(name).into_keys()), || {
             let done = swap(&unpacked).and_then(|()| data::rename(&unpacked.join(ID), &marker(name)));
