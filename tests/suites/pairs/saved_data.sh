@@ -1,9 +1,12 @@
 # shellcheck shell=bash disable=SC2154,SC2016
 # Saved data together with other features, on till-2: docs/guides/saved-data.md.
 
+# The machine whose data are saved. A case can have a local value.
+saver=till-2
+
 sales_of() { echo "/var/lib/private/palyra-apps/$1.till/sales"; } # sales_of BUNDLE
-has_state() { says "^till-2  *$1  *$2" palyra data ls "$1" "${@:3}"; } # has_state BUNDLE STATE [OPTION...]
-newest_copy() { palyra data describe "$1" till-2 -o json | field "$2"; } # newest_copy BUNDLE FIELD
+has_state() { says "^$saver  *$1  *$2" palyra data ls "$1" "${@:3}"; } # has_state BUNDLE STATE [OPTION...]
+newest_copy() { palyra data describe "$1" $saver -o json | field "$2"; } # newest_copy BUNDLE FIELD
 
 # deploy_saver BUNDLE DEPLOYMENT OPTION...: deploys a service with data, and saves them with these options.
 deploy_saver() {
@@ -16,16 +19,20 @@ program = "sh"
 args = ["-c", "cd $STATE_DIRECTORY; [ -e sales ] || echo older >sales; exec sleep infinity"]
 save = { paths = ["sales"], method = "lock" }
 END
-    says '1 of 1 current' palyra deployment set "$2" --bundle "$1@1" -l site=oslo --yes
+    start_saving "$@"
+}
+start_saving() { # start_saving BUNDLE DEPLOYMENT OPTION...: the same for a bundle that has been pushed.
+    says '' palyra node label $saver saves=$saver
+    says '1 of 1 current' palyra deployment set "$2" --bundle "$1@1" -l saves=$saver --yes
     says 'saves every' palyra data save "$2" "${@:3}"
     # An agent asks for its schedule at its start, and otherwise only after a pause.
-    on till-2 'systemctl restart palyra-node'
+    on $saver 'systemctl restart palyra-node'
     await 120 "the first copy" has_state "$1" ok
 }
 remove_saver() { # remove_saver BUNDLE DEPLOYMENT
     says '' palyra deployment rm "$2" --yes
-    says '1 of 1 succeeded' palyra bundle uninstall "$1" --node till-2 --yes
-    says removed palyra data rm "$1" till-2 --yes
+    says '1 of 1 succeeded' palyra bundle uninstall "$1" --node $saver --yes
+    says removed palyra data rm "$1" $saver --yes
 }
 
 has_other_copy() { local now; now=$(newest_copy "$1" digest) && [ "$now" != "$2" ]; } # has_other_copy BUNDLE DIGEST
@@ -74,6 +81,47 @@ team_view() {
     echo "a team saw that its machine's data are saved, but not the name of the fleet's deployment"
 }
 
+limited_token() {
+    local as_token
+    deploy_saver acme-keep keep --every 1h
+    as_token=(env "PALYRA_TOKEN=$(palyra token create release --allow read,deploy=acme-keep,devices,label -o name)")
+    says '' "${as_token[@]}" palyra deployment pause keep
+    fails 3 '' "${as_token[@]}" palyra data save keep --off
+    fails 3 '' "${as_token[@]}" palyra deployment rm keep --yes
+    fails 3 '' "${as_token[@]}" palyra data download acme-keep till-2 --out stolen.tar.gz
+    fails 3 '' "${as_token[@]}" palyra data restore acme-keep till-2 --yes
+    fails 3 '' "${as_token[@]}" palyra data rm acme-keep till-2 --yes
+    fails 3 'saved data' "${as_token[@]}" palyra node replace till-2 till-1 --reason moved --yes
+    has_state acme-keep ok
+    says '' palyra token revoke release
+    remove_saver acme-keep keep
+    echo "a token that may deploy and replace could not read, restore, move or delete saved data, or end their schedule"
+}
+
+# Version 2 spoils the data, and fails only after two copies would have been due.
+data_on_trial() {
+    local digest
+    deploy_saver acme-trial trial --every 10s --keep 20
+    push acme-trial 2 <<'END'
+trial.healthy_for = "60s"
+trial.restore_data = true
+[[service]]
+name = "till"
+program = "sh"
+args = ["-c", "echo spoilt >$STATE_DIRECTORY/sales; sleep 25; exit 1"]
+save = { paths = ["sales"], method = "lock" }
+END
+    fails 7 'version 1 runs again' palyra deployment set trial --bundle acme-trial@2 --yes
+    digest=$(newest_copy acme-trial digest)
+    await 120 "another copy" has_other_copy acme-trial "$digest"
+    says 'by version 1' palyra data describe acme-trial till-2
+    lacks 'by version 2' palyra data describe acme-trial till-2
+    says written palyra data download acme-trial till-2 --out trial.tar.gz
+    says '^older$' tar -xzOf trial.tar.gz till/sales
+    remove_saver acme-trial trial
+    echo "the data of a version on trial were never saved, and saving went on after they had gone back"
+}
+
 # The application is busy, so the machine has downloaded the copy, and waits.
 cancelled_restore() {
     local sales
@@ -89,6 +137,27 @@ cancelled_restore() {
     says '^newer$' on till-2 "cat $sales"
     remove_saver acme-busy busy
     echo "a restore that was cancelled while it waited for the application replaced nothing"
+}
+
+# An uninstall keeps the data. The root runner's lock holds the next installation up after it has downloaded the copy.
+cancelled_first_restore() {
+    local sales lock=/run/palyra-runner-locks/acme-again
+    sales=$(sales_of acme-again)
+    deploy_saver acme-again again --every 1h
+    on till-2 "echo newer >$sales"
+    says '' palyra deployment rm again --yes
+    says '1 of 1 succeeded' palyra bundle uninstall acme-again --node till-2 --yes
+    says requested palyra data restore acme-again till-2 --yes
+    on till-2 "systemd-run -q -u holder flock $lock sleep infinity"
+    await 30 "the lock" on till-2 "! flock -n $lock true"
+    says '' palyra deployment set again --bundle acme-again@1 -l saves=till-2 --yes --no-wait
+    await 120 "the download" on till-2 'test -s /var/lib/palyra-node/restore/acme-again'
+    says cancelled palyra data restore acme-again till-2 --cancel --yes
+    on till-2 'systemctl stop holder'
+    says '1 of 1 current' palyra deployment wait again
+    says '^newer$' on till-2 "cat $sales"
+    remove_saver acme-again again
+    echo "a restore that was cancelled during an installation replaced nothing"
 }
 
 has_judged_restore() { has_state acme-sales ok || has_state acme-sales 'restoring .*is suspended'; }

@@ -1,6 +1,9 @@
 # shellcheck shell=bash disable=SC2154,SC2016
 # System files together with other features, on till-1: docs/guides/system-files.md.
 
+# The machine with the firewall. A case can have a local value.
+walled=till-1
+
 # Prints rules that drop all traffic to the three voters, and to nothing else.
 blocking_rules() {
     cat <<END
@@ -15,7 +18,7 @@ table inet filter {
 END
 }
 push_firewall() { # push_firewall NAME VERSION: a bundle with NAME/rules, and with the entries on standard input
-    on till-1 'systemctl start nftables'
+    on $walled 'systemctl start nftables'
     {
         printf '%s\n' 'trial.healthy_for = "3s"' 'trial.start_within = "10s"'
         cat
@@ -23,13 +26,13 @@ push_firewall() { # push_firewall NAME VERSION: a bundle with NAME/rules, and wi
     } | push "$1" "$2"
 }
 start_blocking() { # start_blocking BUNDLE@VERSION ROLLOUT
-    says '' palyra bundle install "$1" --node till-1 --name "$2" --yes --no-wait
-    await 60 "the new rules" says 'dport .* drop' on till-1 'nft list ruleset'
+    says '' palyra bundle install "$1" --node $walled --name "$2" --yes --no-wait
+    await 60 "the new rules" says 'dport .* drop' on $walled 'nft list ruleset'
 }
 comes_back() {
-    await 120 "the earlier rules" lacks 'dport .* drop' on till-1 'nft list ruleset'
-    lacks 'dport .* drop' on till-1 'cat /etc/nftables.conf'
-    await_job till-1
+    await 120 "the earlier rules" lacks 'dport .* drop' on $walled 'nft list ruleset'
+    lacks 'dport .* drop' on $walled 'cat /etc/nftables.conf'
+    await_job $walled
 }
 freeze() { on till-1 "mount --bind $1 $1; mount -o remount,bind,ro $1"; } # freeze DIRECTORY
 thaw() { on till-1 "umount $1"; }

@@ -7,8 +7,9 @@ set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
 : "${PALYRA_BIN:?names the directory of palyrad, palyra and palyra-agent}"
 # `held_restore` comes last, because it leaves only one replica.
-cases=${*:-standby masked_logs stuck_data stuck_original underivable_file owner_choices archived_copies team_view
-    cancelled_restore held_restore}
+cases=${*:-standby masked_logs stuck_data stuck_original underivable_file container_data container_firewall
+    owner_choices withdrawal_while_away full_disk archived_copies team_view limited_token data_on_trial
+    cancelled_restore cancelled_first_restore held_restore}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-pairs.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR
@@ -18,10 +19,17 @@ source=$PWD
 . tests/suites/pairs/system_files.sh
 . tests/suites/pairs/saved_data.sh
 . tests/suites/pairs/owner.sh
+. tests/suites/pairs/containers.sh
+. tests/suites/pairs/full_disk.sh
 
 lab() { "$source/cluster/lab" "$@"; }
 on() { lab shell "$1" bash -euc "$2"; } # on MACHINE SCRIPT
-stop_all() { stop r4; [ $EUID != 0 ] || lab down; }
+stop_all() {
+    stop r4
+    stop filler
+    [ $EUID != 0 ] || lab down
+    ! mountpoint -q "$run/machines/small" || umount -l "$run/machines/small"
+}
 await_job() { await 120 "a job on $1" palyra node invoke "$1" echo --timeout 5s; }
 
 push() { # push NAME VERSION: packs the directory NAME, with the entries on standard input
@@ -33,7 +41,7 @@ push() { # push NAME VERSION: packs the directory NAME, with the entries on stan
 cd "$run"
 ssh-keygen -q -t ed25519 -N '' -f key
 lab up 2 --manage till --trust-key "$(cat key.pub)" --trust-bundles 'acme-*' --trust-root --trust-services \
-    >up.log 2>&1 || {
+    --trust-containers >up.log 2>&1 || {
     [ $? = 77 ] || { cat up.log; exit 1; }
     echo "skipped: pairs: $(grep -m 1 -o 'this host cannot run a lab.*' up.log)"
     exit
