@@ -8,13 +8,13 @@ use palyra_state::cluster::{
 use crate::kit::placement::{drill, set_kind, test_write};
 use crate::kit::{World, certificate, commands, operator, replica};
 
-fn set_status(world: &mut World, replica_id: u64, status: ReplicaStatus) {
+pub(crate) fn set_status(world: &mut World, replica_id: u64, status: ReplicaStatus) {
     let status = status as i32;
     world.accept(Actor::System, SetReplicaStatus { replica_id, status });
 }
 
 /// A cluster with the voter 1 and the spare 2.
-fn with_spare() -> World {
+pub(crate) fn with_spare() -> World {
     let mut world = World::born();
     let mut mint = commands::mint_token(&mut world, "token", "r2");
     mint.settings = Some(set_kind(2, ReplicaKind::Spare).settings);

@@ -5,13 +5,13 @@
 //!
 //! `logs/RELEASE.txt.xz` holds several histories, each from an empty state. A line `history` starts one. Every other
 //! line is an entry: its time, the start of the state hash after it, and its bytes in hexadecimal. An entry
-//! without bytes is a restore from a backup.
+//! without bytes is a restore from a backup, and one with [`HELD_RESTORE`] is a restore that holds the cluster.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::process::Command as Process;
 
-use palyra_state::{Applied, Command, MemRead, Position, apply, cluster, decode, limits, state_hash};
+use palyra_state::{Actor, Applied, Command, MemRead, Position, apply, cluster, decode, limits, state_hash};
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
 
@@ -19,9 +19,11 @@ use crate::kit::{self, World, operator};
 use crate::props::{history, play};
 
 /// The releases with a recorded log, and their feature levels.
-const RELEASES: [(&str, u32); 1] = [("0.4.0", 6)];
+const RELEASES: [(&str, u32); 2] = [("0.4.0", 6), ("0.5.0", 7)];
 /// How many hexadecimal digits of each hash are kept. A hash depends on all earlier ones, so a difference persists.
 const HASH_DIGITS: usize = 8;
+/// The bytes that stand for a held restore. No encoded entry starts with a zero.
+const HELD_RESTORE: [u8; 1] = [0];
 
 /// The time and the bytes of each entry of one history.
 type Log = Vec<(u64, Vec<u8>)>;
@@ -46,14 +48,18 @@ impl Replica {
         (envelope.command, applied)
     }
 
-    fn restore(&mut self, at: u64) {
+    fn restore(&mut self, at: u64, bytes: &[u8]) {
         let mut world = World {
             state: std::mem::take(&mut self.state),
             index: self.index,
             at,
             ..World::new()
         };
-        kit::backup::restore(&mut world, true);
+        if bytes == HELD_RESTORE {
+            kit::backup::restore_held(&mut world);
+        } else {
+            kit::backup::restore(&mut world, true);
+        }
         self.state = world.state;
         self.index = world.index;
     }
@@ -66,6 +72,18 @@ impl Replica {
     fn hash(&self) -> String {
         state_hash(&self.state).to_string()[..HASH_DIGITS].to_owned()
     }
+}
+
+fn is_restore(bytes: &[u8]) -> bool {
+    bytes.is_empty() || bytes == HELD_RESTORE
+}
+
+fn to_hex(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for byte in bytes {
+        write!(text, "{byte:02x}").unwrap();
+    }
+    text
 }
 
 fn from_hex(text: &str) -> Vec<u8> {
@@ -101,12 +119,13 @@ fn released_log_replays_to_the_same_state_hashes() {
                 continue;
             }
             let at = at.parse().unwrap();
-            if entry.is_empty() {
-                replica.restore(at);
+            let entry = from_hex(entry);
+            if is_restore(&entry) {
+                replica.restore(at, &entry);
                 assert_eq!(replica.hash(), hash, "{path}:{number}: a restore");
                 continue;
             }
-            let (command, applied) = replica.apply(at, &from_hex(entry));
+            let (command, applied) = replica.apply(at, &entry);
             if replica.is_above(level) {
                 continue;
             }
@@ -129,7 +148,7 @@ fn released_log_replays_to_the_same_state_hashes() {
 
 /// The histories of the scripts, and random ones of each length that selects other domains or levels.
 fn candidates() -> Vec<Log> {
-    let mut logs = vec![restored().log, unusual_text().log];
+    let mut logs = vec![restored().log, unusual_text().log, failover().log, held().log];
     let mut scripts: Vec<_> = std::fs::read_dir("tests/scripts")
         .unwrap()
         .map(|file| file.unwrap().path())
@@ -165,6 +184,40 @@ fn restored() -> World {
     world
 }
 
+/// A history with a drill, a spare that takes a voter's place, and a change of a replica's kind.
+fn failover() -> World {
+    let mut world = crate::placement::with_spare();
+    world.accept(operator("root"), kit::placement::drill(&[2]));
+    for sequence in [1, 3] {
+        world.accept(operator("root"), kit::placement::test_write(&world, sequence));
+    }
+    world.advance(2 * limits::MINUTE);
+    world.accept(Actor::System, cluster::ReplaceVoter { voter: 1, spare: 2 });
+    crate::placement::set_status(&mut world, 2, cluster::ReplicaStatus::Voter);
+    crate::placement::set_status(&mut world, 1, cluster::ReplicaStatus::Learner);
+    let standby = kit::placement::set_kind(1, cluster::ReplicaKind::Standby);
+    world.accept(operator("root"), standby);
+    world
+}
+
+/// A history with a correction of log time, an extended root, and a held restore.
+fn held() -> World {
+    let mut world = history::fleet();
+    world.raise_level(limits::FEATURE_LEVEL);
+    world.advance(2 * limits::DAY);
+    world.pair("late");
+    crate::time_jumps::reset(&mut world, limits::DAY);
+    let extend = palyra_state::ca::ExtendRoot {
+        number: 1,
+        der: "extended root".into(),
+    };
+    world.accept(kit::replica(1), extend);
+    world.log.push((world.at, HELD_RESTORE.to_vec()));
+    kit::backup::restore_held(&mut world);
+    world.accept(operator("restored"), palyra_state::backup::Open::default());
+    world
+}
+
 /// A history in which apply stores characters that newer compilers may know, and a step that level 7 refuses.
 fn unusual_text() -> World {
     const TEXT: &str = "a\u{1fae9} b\u{1faff} e\u{301} \u{2ffff}\u{ad}\u{a0} \"'\\";
@@ -194,9 +247,9 @@ fn unusual_text() -> World {
     world.accept(operator("root"), kit::models::command("set_provider", 0));
     world.accept(operator("root"), kit::tasks::with_memory(&world));
     for verb in ["claim", "append"] {
-        world.accept(palyra_state::Actor::System, kit::tasks::command(&world, verb));
+        world.accept(Actor::System, kit::tasks::command(&world, verb));
     }
-    world.run(palyra_state::Actor::System, kit::tasks::remember(&world));
+    world.run(Actor::System, kit::tasks::remember(&world));
     world
 }
 
@@ -206,15 +259,13 @@ fn record(log: &Log) -> (String, BTreeSet<String>) {
     let mut lines = "history\n".to_owned();
     let mut cases = BTreeSet::new();
     for (at, bytes) in log {
-        if bytes.is_empty() {
-            replica.restore(*at);
-            writeln!(lines, "{at} {} ", replica.hash()).unwrap();
+        if is_restore(bytes) {
+            replica.restore(*at, bytes);
+            writeln!(lines, "{at} {} {}", replica.hash(), to_hex(bytes)).unwrap();
             continue;
         }
         let (command, applied) = replica.apply(*at, bytes);
-        write!(lines, "{at} {} ", replica.hash()).unwrap();
-        bytes.iter().for_each(|byte| write!(lines, "{byte:02x}").unwrap());
-        lines.push('\n');
+        writeln!(lines, "{at} {} {}", replica.hash(), to_hex(bytes)).unwrap();
         let level = cluster::cluster(&replica.state).map(|cluster| cluster.feature_level);
         let is_newest = level == Some(limits::FEATURE_LEVEL);
         let outcome = applied

@@ -165,7 +165,7 @@ features! {
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].
-const RELEASED_FEATURES: usize = 49;
+const RELEASED_FEATURES: usize = 69;
 
 const _: () = {
     let mut row = 0;

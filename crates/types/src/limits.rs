@@ -19,7 +19,7 @@ pub const DAY: u64 = 24 * HOUR;
 /// The highest feature level that this binary supports. It must not serve a cluster at a higher level.
 pub const FEATURE_LEVEL: u32 = 7;
 /// The highest feature level of a release. What apply writes at this level or below must never change.
-pub const RELEASED_FEATURE_LEVEL: u32 = 6;
+pub const RELEASED_FEATURE_LEVEL: u32 = 7;
 /// The feature level of every new cluster, whichever binary bootstraps it. Lower levels were never released, and this
 /// binary must not serve them.
 pub const FIRST_FEATURE_LEVEL: u32 = 3;
