@@ -78,6 +78,7 @@ team_view() {
     says 'every 1h' palyra data describe acme-prices till-2 --context kim
     lacks whole-fleet palyra data describe acme-prices till-2 --context kim
     remove_saver acme-prices whole-fleet
+    says '' palyra team unassign till-2
     echo "a team saw that its machine's data are saved, but not the name of the fleet's deployment"
 }
 
