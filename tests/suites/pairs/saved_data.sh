@@ -94,9 +94,15 @@ limited_token() {
     fails 3 '' "${as_token[@]}" palyra data rm acme-keep till-2 --yes
     fails 3 'saved data' "${as_token[@]}" palyra node replace till-2 till-1 --reason moved --yes
     has_state acme-keep ok
+    lacks 'no longer saved' palyra deployment describe keep
+    says '' "${as_token[@]}" palyra node label $saver saves-
+    has_state acme-keep 'kept.*no schedule selects it'
+    says 'no longer saved' palyra deployment describe keep
+    says '' palyra node label $saver saves=$saver
+    lacks 'no longer saved' palyra deployment describe keep
     says '' palyra token revoke release
     remove_saver acme-keep keep
-    echo "a token that may deploy and replace could not read, restore, move or delete saved data, or end their schedule"
+    echo "a token that may deploy and replace could not read, restore, move or delete saved data, or end the saving unseen"
 }
 
 # Version 2 spoils the data, and fails only after two copies would have been due.

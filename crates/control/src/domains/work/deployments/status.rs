@@ -224,7 +224,7 @@ pub(super) fn info_with(scene: &Scene<'_>, plan: &Plan, nodes: wire::NodeCounts)
 fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
     let selected = plan.nodes(scene.view).map(|(id, _)| id);
     let unsaved =
-        crate::domains::work::saved_data::status::warning(scene.view, &plan.deployment, selected, scene.now);
+        crate::domains::work::saved_data::status::warnings(scene.view, &plan.deployment, selected, scene.now);
     let orphans = plan.latest.wanted.orphan_warning(scene.view);
     orphans.into_iter().chain(unsaved).collect()
 }

@@ -78,35 +78,64 @@ fn visible_schedule_info(view: &dyn Read, schedule: &Schedule) -> wire::SaveSche
     info
 }
 
-/// The warning of a deployment with machines whose data would not survive them. `selected` has its machines.
-pub(crate) fn warning(
+/// The warnings of a deployment about machines whose data would not survive them. `selected` has its machines.
+pub(crate) fn warnings(
     view: &dyn Read,
     deployment: &Deployment,
     selected: impl Iterator<Item = Id>,
     now: u64,
-) -> Option<String> {
-    let schedule = saved_data::schedule(view, &deployment.name)?;
+) -> Vec<String> {
+    let Some(schedule) = saved_data::schedule(view, &deployment.name) else {
+        return Vec::new();
+    };
     let bundle = &deployment.bundle;
     let at_risk = selected.filter(|id| {
         let record = saved_data::saved(view, *id, bundle).unwrap_or_default();
-        // A machine that lacks the bundle has no data yet, and the deployment shows it as behind.
-        let has_bundle = || {
-            nodes::reported_facts(view, *id)
-                .values
-                .contains_key(&palyra_state::facts::bundle(bundle))
-        };
         match State::of(&record, Some(&schedule), now) {
-            State::Missing => has_bundle(),
+            // A machine that lacks the bundle has no data yet, and the deployment shows it as behind.
+            State::Missing => has_bundle(view, *id, bundle),
             State::Restoring => !failure(view, *id).is_empty() || !is_recent(&record, &schedule, now),
             state => state == State::Old,
         }
     });
-    match at_risk.count() {
-        0 => None,
-        count => Some(format!(
-            "the saved data of {count} of its machines are missing, old or not restored; see `palyra data ls {bundle}`"
-        )),
+    let mut warnings = Vec::new();
+    let at_risk = at_risk.count();
+    if at_risk > 0 {
+        warnings.push(format!(
+            "the saved data of {at_risk} of its machines are missing, old or not restored; see \
+             `palyra data ls {bundle}`"
+        ));
     }
+    let unscheduled = count_unscheduled(view, bundle);
+    if unscheduled > 0 {
+        warnings.push(format!(
+            "the data of {unscheduled} of the machines with {bundle} are no longer saved, because no schedule selects \
+             them; see `palyra data ls {bundle}`"
+        ));
+    }
+    warnings
+}
+
+fn has_bundle(view: &dyn Read, device_id: Id, bundle: &str) -> bool {
+    let facts = nodes::reported_facts(view, device_id).values;
+    facts.contains_key(&palyra_state::facts::bundle(bundle))
+}
+
+/// Counts the machines that have copies and still have the bundle, but have left the selector of its schedules.
+fn count_unscheduled(view: &dyn Read, bundle: &str) -> usize {
+    let mut schedules = saved_data::schedules(view.whole());
+    schedules.retain(|(_, deployment)| deployment.bundle == bundle);
+    let is_scheduled = |id: Id| {
+        schedules
+            .iter()
+            .any(|(_, deployment)| nodes::is_selected_by(view, id, deployment))
+    };
+    saved_data::all(view)
+        .into_iter()
+        .filter(|record| record.bundle == bundle)
+        .map(|record| record.device_id)
+        .filter(|id| !is_scheduled(*id) && trusted_name(view, *id).is_some() && has_bundle(view, *id, bundle))
+        .count()
 }
 
 /// Why the machine's last attempt to save or restore has failed, by its own report.
@@ -122,6 +151,8 @@ fn cause(view: &dyn Read, record: &Saved, state: State) -> String {
     let reported = failure(view, id);
     if trusted_name(view, id).is_none() {
         "the machine is revoked; `palyra node replace OLD NEW` gives its copies to another".to_owned()
+    } else if state == State::Kept && has_bundle(view, id, &record.bundle) {
+        "the machine still has the bundle, but no schedule selects it".to_owned()
     } else if reported.contains(&format!("{}: ", record.bundle)) {
         reported
     } else if state != State::Ok && nodes::node(view, id).is_none_or(|node| node.session.is_none()) {
