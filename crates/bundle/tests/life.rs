@@ -64,6 +64,7 @@ fn profile_of(copy: &Unpacked) -> Profile {
         checks: Vec::new(),
         has_system_files: false,
         file_secrets: Vec::new(),
+        readers: BTreeSet::new(),
     }
 }
 
@@ -194,7 +195,7 @@ impl Machine {
         };
         Observation {
             services: vec![("till".to_owned(), program(self.now - self.activated_at))],
-            checks: Vec::new(),
+            ..Observation::default()
         }
     }
 
@@ -432,6 +433,24 @@ fn flapping_service_causes_bounded_number_of_reports() {
     machine.wait(180 * MINUTE);
     assert!(machine.reports.len() < 10, "{:#?}", machine.reports);
     assert_eq!(machine.status().report.condition, Some(Condition::Failing));
+}
+
+#[test]
+fn service_that_was_killed_reports_why_it_does_not_come_back() {
+    let mut machine = Machine::trying(|age| match age / MINUTE {
+        0..5 => crashing(age, 60 * MINUTE),
+        5 => ServiceState::Exited(Exit::Signal(9)),
+        minute => ServiceState::Exited(Exit::Status(i32::try_from(minute).unwrap() - 5)),
+    });
+    machine.wait(MINUTE);
+    machine.reports.clear();
+    machine.wait(30 * MINUTE);
+    let causes = Vec::from_iter(machine.reports.iter().map(|status| status.report.cause.as_str()));
+    let expected = [
+        "the service till was killed by signal 9",
+        "the service till exited with status 1",
+    ];
+    assert_eq!(causes, expected);
 }
 
 #[test]

@@ -44,6 +44,7 @@ fn profile_of(copy: &Unpacked) -> Profile {
         checks: Vec::new(),
         has_system_files: has_files,
         file_secrets: vec!["wifi".to_owned()],
+        readers: BTreeSet::new(),
     }
 }
 

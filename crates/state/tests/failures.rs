@@ -84,13 +84,27 @@ fn restarts_of_a_failing_bundle_are_one_failure() {
     for state in [
         "health=failing cause=exit+5",
         "health=unknown",
-        "health=failing cause=other",
+        "health=failing cause=exit+5",
         "health=working",
     ] {
         report(&mut world, &[("state.shop", state), ("bundle.shop", "1")], state);
     }
     let expected = "state.shop failing exit 5 ended health=failing cause=exit+5";
     assert_eq!(seen_through(&mut world, None), [expected]);
+}
+
+#[test]
+fn other_cause_of_a_failing_bundle_is_kept_only_with_its_log() {
+    let mut world = stage();
+    for (cause, log) in [("killed", "ready"), ("exit+2", ""), ("exit+1", "bad file")] {
+        let state = format!("health=failing cause={cause}");
+        report(&mut world, &[("state.shop", &state), ("bundle.shop", "1")], log);
+    }
+    let expected = [
+        "state.shop failing killed ended ready",
+        "state.shop failing exit 1 open bad file",
+    ];
+    assert_eq!(seen_through(&mut world, None), expected);
 }
 
 #[test]

@@ -182,8 +182,11 @@ last_night() {
     says '' palyra node label audit-1 app=night
     echo 'open sesame' | says '' palyra secret set night --bundle acme-night --credential password -l app=night
     says '1 working' deploy acme-night 1 audit-1
-    on audit-1 'touch /var/lib/private/palyra-apps/acme-night.d/broken'
-    await 120 "the application's failure" says 'acme-night  *bundle  *failing' palyra node health audit-1 --history
+    # The first exit does not tell why the application stays down.
+    on audit-1 'systemctl kill --signal KILL palyra-app-acme-night.d
+        touch /var/lib/private/palyra-apps/acme-night.d/broken'
+    await 120 "the application's failure" says 'acme-night  *bundle  *failing .*status 3' \
+        palyra node health audit-1 --history
     says 'malformed; password \[secret\]' palyra logs acme-night.d --node audit-1
     lacks malformed palyra logs acme-night.d --node audit-1 --grep sesame
     on audit-1 'systemctl kill --signal KILL till'

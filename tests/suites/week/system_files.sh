@@ -53,6 +53,11 @@ system_files() {
     on till-1 'echo "server 192.0.2.9" >>/etc/chrony/conf.d/site.conf'
     await 90 "the repair of an edit" on till-1 '! grep 192.0.2.9 /etc/chrony/conf.d/site.conf'
     says '4 working' palyra deployment wait base
+    on till-1 'systemctl stop chrony'
+    await 90 "the stopped unit" says 'no unit chrony.service is running' palyra deployment describe base
+    says '3 working, 1 stopped' palyra deployment describe base
+    on till-1 'systemctl start chrony'
+    await 90 "the started unit" says '4 working' palyra deployment describe base
 
     push_base 1.1 /etc/nftables.conf 'validate = "nft -c -f {file}"' 'reload = ["nftables"]' <<'END'
 flush ruleset

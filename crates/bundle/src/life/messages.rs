@@ -191,6 +191,8 @@ pub struct Profile {
     pub has_system_files: bool,
     /// The names of the credentials in those files.
     pub file_secrets: Vec<String>,
+    /// The units that each of those files reloads, unless it has none.
+    pub readers: BTreeSet<Vec<String>>,
 }
 
 impl Profile {
@@ -217,6 +219,12 @@ impl Profile {
                 .iter()
                 .flat_map(|file| file.secrets.clone())
                 .collect(),
+            readers: manifest
+                .system_files
+                .iter()
+                .map(|file| Vec::from_iter(file.units()))
+                .filter(|units| !units.is_empty())
+                .collect(),
         }
     }
 
@@ -235,6 +243,8 @@ pub struct Look {
     pub checks: Vec<String>,
     /// Whether to run the checks now. Otherwise the last result of each counts, if it has one.
     pub reruns_checks: bool,
+    /// The [`Profile::readers`].
+    pub readers: BTreeSet<Vec<String>>,
 }
 
 /// The services and checks of a [`Look`], as they are now.
@@ -244,6 +254,8 @@ pub struct Observation {
     pub services: Vec<(String, ServiceState)>,
     /// The result of each check.
     pub checks: Vec<CheckResult>,
+    /// The readers of a system file of which none is running. Empty if there is no such file.
+    pub stopped_readers: Vec<String>,
 }
 
 /// The state of a service's unit.

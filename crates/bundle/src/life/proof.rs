@@ -49,6 +49,7 @@ impl Proof {
                 Vec::new()
             },
             reruns_checks: true,
+            readers: profile.readers.clone(),
         }
     }
 

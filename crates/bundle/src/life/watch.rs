@@ -28,6 +28,8 @@ enum Reported {
     NotWorking {
         finding: Finding,
         last_seen_at: Millis,
+        /// Whether the finding is about a later exit than the first.
+        is_later_exit: bool,
     },
 }
 
@@ -43,6 +45,8 @@ pub(super) struct Watch {
     last_bad_at: Millis,
     failures: u32,
     recheck_at: Millis,
+    /// The last [`Observation::stopped_readers`]. They fail no trial, because a stopped unit must stay stopped.
+    stopped_readers: Vec<String>,
 }
 
 impl Watch {
@@ -56,6 +60,7 @@ impl Watch {
         Watch {
             reported: Reported::Working,
             working_runs: observation.run_ids(),
+            stopped_readers: observation.stopped_readers.clone(),
             ..Watch::default()
         }
     }
@@ -68,6 +73,16 @@ impl Watch {
     }
 
     pub(super) fn health(&self) -> Option<Health> {
+        if matches!(self.reported, Reported::Working) && !self.stopped_readers.is_empty() {
+            let units = self.stopped_readers.join(" or ");
+            let cause =
+                format!("no unit {units} is running, so its system file is untried and not in effect");
+            return Some(Finding::new(Kind::Stopped, cause).health());
+        }
+        self.health_of_services()
+    }
+
+    fn health_of_services(&self) -> Option<Health> {
         match &self.reported {
             Reported::Nothing => None,
             Reported::Working => Some(Health::working()),
@@ -98,6 +113,7 @@ impl Watch {
             services: profile.services.clone(),
             checks: profile.checks.clone(),
             reruns_checks: self.reruns_checks(now),
+            readers: profile.readers.clone(),
         }
     }
 
@@ -114,6 +130,7 @@ impl Watch {
         if self.reruns_checks(now) {
             self.recheck_at = now + RECHECK_EVERY;
         }
+        self.stopped_readers.clone_from(&observation.stopped_readers);
         let was_in_doubt = std::mem::take(&mut self.is_in_doubt);
         let Some(finding) = self.find(profile, observation) else {
             if self.may_improve(now) {
@@ -122,7 +139,7 @@ impl Watch {
             }
             return;
         };
-        let Some(reported) = self.health().map(|health| health.condition) else {
+        let Some(reported) = self.health_of_services().map(|health| health.condition) else {
             self.report(now, finding);
             return;
         };
@@ -186,15 +203,18 @@ impl Watch {
         self.reported = Reported::NotWorking {
             finding,
             last_seen_at: now,
+            is_later_exit: false,
         };
     }
 
     /// Takes a finding with the reported condition. Its text replaces the reported one only if it says more, or if that
-    /// one is out of date, because a check may print another number each time.
+    /// one is out of date, because a check may print another number each time. One other exit also replaces it: the
+    /// first tells why a service has ended, but the next why it does not come back.
     fn refine(&mut self, now: Millis, new: Finding) {
         let Reported::NotWorking {
             finding,
             last_seen_at,
+            is_later_exit,
         } = &mut self.reported
         else {
             return;
@@ -204,6 +224,10 @@ impl Watch {
         }
         if new.kind == finding.kind && new.service == finding.service {
             *last_seen_at = now;
+            if new.kind == Kind::Exited && new.text != finding.text && !*is_later_exit {
+                *finding = new;
+                *is_later_exit = true;
+            }
         } else if new.kind < finding.kind || now >= *last_seen_at + RECOVERY_MAX {
             *finding = new;
             *last_seen_at = now;

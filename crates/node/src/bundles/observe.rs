@@ -4,6 +4,7 @@
 //! healthy bundle starts no program.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use palyra_bundle::life::{Look, Observation, ServiceState};
@@ -15,10 +16,19 @@ use crate::runner_client;
 
 /// How often systemd is asked about a stopped service. One that crashes at once has no runtime directory either.
 const STOPPED_EVERY: Duration = Duration::from_secs(10);
+/// How often systemd is asked about a unit that reads system files, and is not known to run.
+const IDLE_EVERY: Duration = Duration::from_secs(60);
+/// The directory in which systemd keeps a link for each active unit, but none for an alias.
+const ACTIVE_UNITS: &str = "/run/systemd/units";
 
-/// The last state of each service, by its label.
+/// Remembers what systemd has said.
 #[derive(Default)]
-pub(super) struct Observer(BTreeMap<String, Seen>);
+pub(super) struct Observer {
+    /// The last state of each service, by its label.
+    services: BTreeMap<String, Seen>,
+    /// Whether each reader of system files was idle, and when.
+    readers: BTreeMap<String, (bool, Instant)>,
+}
 
 struct Seen {
     instance: Option<u64>,
@@ -44,12 +54,49 @@ impl Observer {
                     .push(checks.result(&name, look.reruns_checks).await);
             }
         }
+        for units in look.readers {
+            if self.are_idle(&units).await {
+                observation.stopped_readers = units;
+                break;
+            }
+        }
         observation
+    }
+
+    /// Whether none of these units runs. A file may name one unit in the ways of several distributions.
+    async fn are_idle(&mut self, units: &[String]) -> bool {
+        for unit in units {
+            if !self.is_idle(unit).await {
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn is_idle(&mut self, unit: &str) -> bool {
+        let link = Path::new(ACTIVE_UNITS).join(format!("invocation:{unit}"));
+        if link.symlink_metadata().is_ok() {
+            self.readers.remove(unit);
+            return false;
+        }
+        if let Some((is_idle, at)) = self.readers.get(unit)
+            && at.elapsed() < IDLE_EVERY
+        {
+            return *is_idle;
+        }
+        let name = unit.to_owned();
+        let is_idle = match tokio::task::spawn_blocking(move || Properties::of(&name)).await {
+            Ok(Ok(properties)) => properties.is_idle(),
+            // Without D-Bus, the missing link is the only evidence.
+            _ => true,
+        };
+        self.readers.insert(unit.to_owned(), (is_idle, Instant::now()));
+        is_idle
     }
 
     async fn state(&mut self, label: String) -> ServiceState {
         let instance = services::instance(&label);
-        if let Some(seen) = self.0.get(&label).filter(|seen| seen.instance == instance) {
+        if let Some(seen) = self.services.get(&label).filter(|seen| seen.instance == instance) {
             match seen.properties.state() {
                 running @ ServiceState::Running { .. } if seen.properties.is_alive() => return running,
                 ServiceState::Stopped if seen.at.elapsed() < STOPPED_EVERY => return ServiceState::Stopped,
@@ -60,7 +107,7 @@ impl Observer {
             return ServiceState::Unknown("neither D-Bus nor the root runner responds".to_owned());
         };
         let state = properties.state();
-        self.0.insert(
+        self.services.insert(
             label,
             Seen {
                 instance,

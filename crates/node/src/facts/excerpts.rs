@@ -109,14 +109,12 @@ fn failure_of(fact: &str, value: &str, facts: &Facts, before: &Failing) -> Optio
         let cause = facts.get(&format!("{CAUSE}{check}")).map_or("", String::as_str);
         return (value != Health::Ok.as_str()).then(|| format!("{value} {cause}"));
     }
-    match Report::parse(value)
-        .condition
-        .filter(|_| fact.starts_with(STATE))?
-    {
+    let report = Report::parse(value);
+    match report.condition.filter(|_| fact.starts_with(STATE))? {
         Condition::Working => None,
         // A bundle is unknown during each restart, which neither begins nor ends a failure.
         Condition::Unknown => before.get(fact).cloned(),
-        condition => Some(condition.as_str().to_owned()),
+        condition => Some(format!("{} {}", condition.as_str(), report.cause)),
     }
 }
 
@@ -168,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_of_a_failing_bundle_begins_no_new_failure() {
+    fn only_another_cause_begins_a_new_failure_of_a_bundle() {
         let facts = |health: &str| {
             let all = [
                 ("state.shop", health),
@@ -180,7 +178,8 @@ mod tests {
         let failed = failing(&facts("health=failing cause=a"), &Failing::new());
         assert_eq!(Vec::from_iter(failed.keys()), ["state.shop"]);
         assert_eq!(failing(&facts("health=unknown"), &failed), failed);
-        assert_eq!(failing(&facts("health=failing cause=b"), &failed), failed);
+        assert_eq!(failing(&facts("health=failing cause=a"), &failed), failed);
+        assert_ne!(failing(&facts("health=failing cause=b"), &failed), failed);
         assert!(failing(&facts("health=working"), &failed).is_empty());
     }
 }

@@ -4,7 +4,7 @@ use palyra_bundle::life::{Exit, ServiceState};
 use palyra_host::systemd::call;
 
 const PROPERTIES: &str = "LoadState,ActiveState,SubState,Job,Result,Restart,NRestarts,ExecMainCode,ExecMainStatus,\
-    ActiveEnterTimestampMonotonic,ExecMainStartTimestampMonotonic,MainPID";
+    ActiveEnterTimestampMonotonic,ExecMainStartTimestampMonotonic,MainPID,TriggeredBy";
 
 /// Whether SELinux is enforcing.
 pub(crate) fn has_selinux() -> bool {
@@ -43,6 +43,13 @@ impl Properties {
             return nix::unistd::getpgid(Some(nix::unistd::Pid::from_raw(pid))).is_ok();
         }
         false
+    }
+
+    /// Whether the unit neither runs, nor is about to, nor has a socket or a timer that starts it.
+    pub fn is_idle(&self) -> bool {
+        ["inactive", "failed"].contains(&self.get("ActiveState"))
+            && self.number("Job") == 0
+            && self.get("TriggeredBy").is_empty()
     }
 
     fn get(&self, name: &str) -> &str {

@@ -5,10 +5,10 @@
 //! in a row, and then one in each [`EXCERPT_INTERVAL`]; the excerpts take at most [`EXCERPT_BYTES`]; an ended failure
 //! and an excerpt are shown only to the team that had the machine when the failure began.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palyra_types::facts::{CHECK, EXCERPT_INTERVAL, EXCERPTS_OF_NODE, Health, STATE, may_send_excerpt};
-use palyra_types::{Report, limits::LOG_TAIL};
+use palyra_types::{Condition, Report, limits::LOG_TAIL};
 
 use crate::extras::Extra;
 use crate::ids::Id;
@@ -160,14 +160,15 @@ pub(crate) fn present(r: &dyn Read, device_id: Id, facts: &Facts) -> Present {
             (state.as_str().to_owned(), cause.to_owned()),
         );
     }
-    // The cause of an outage changes with each restart of its service, and that begins no new failure.
+    // Another cause of an outage begins a new failure only if it comes with a log: see `update`.
     for (bundle, condition) in BUNDLE_OUTAGES.get(r, device_id).unwrap_or_default().bundles {
         all.insert(format!("{STATE}{bundle}"), (condition, String::new()));
     }
     all
 }
 
-/// Ends and begins the failures in which a node's new facts differ from what failed `before`.
+/// Ends and begins the failures in which a node's new facts differ from what failed `before`. A bundle that stays
+/// failing begins a new one if the node sends another cause with an excerpt, so that both logs are kept.
 pub(crate) fn update(
     txn: &mut Txn<'_>,
     device_id: Id,
@@ -176,22 +177,34 @@ pub(crate) fn update(
     excerpts: &BTreeMap<String, String>,
 ) {
     let after = present(txn, device_id, facts);
-    if *before == after || !cluster::has(txn, Feature::FailureHistory) {
+    if (*before == after && excerpts.is_empty()) || !cluster::has(txn, Feature::FailureHistory) {
         return;
     }
     let mut history = FAILURES.get(txn, device_id).unwrap_or_default();
     let mut excerpts = admit(txn, device_id, txn.now, excerpts.clone());
-    let has_changed = |fact: &String| before.get(fact) != after.get(fact);
-    for failure in &mut history.failures {
-        if failure.ended_at == 0 && has_changed(&failure.fact) {
+    let mut changed = BTreeSet::new();
+    for fact in before.keys().chain(after.keys()) {
+        if before.get(fact) != after.get(fact) {
+            changed.insert(fact.clone());
+        }
+    }
+    for failure in history
+        .failures
+        .iter_mut()
+        .filter(|failure| failure.ended_at == 0)
+    {
+        if excerpts.contains_key(&failure.fact) && has_other_cause(failure, facts) {
+            changed.insert(failure.fact.clone());
+        }
+        if changed.contains(&failure.fact) {
             failure.ended_at = txn.now;
         }
     }
-    for (fact, (state, cause)) in after.iter().filter(|(fact, _)| has_changed(fact)) {
-        let cause = match facts.values.get(fact).filter(|_| fact.starts_with(STATE)) {
-            Some(report) => check::cut(Report::parse(report).cause, limits::DETAIL_VALUE),
-            None => cause.clone(),
-        };
+    if changed.is_empty() {
+        return;
+    }
+    for (fact, (state, cause)) in after.iter().filter(|(fact, _)| changed.contains(*fact)) {
+        let cause = bundle_report(facts, fact).map_or(cause.clone(), |report| report.cause);
         let excerpt = excerpts.remove(fact).map_or(0, |text| add_excerpt(txn, &text));
         if excerpt != 0 {
             history.refilled_at = history.refilled_at.max(txn.now) + EXCERPT_INTERVAL;
@@ -208,6 +221,21 @@ pub(crate) fn update(
     }
     trim(txn, &mut history.failures);
     txn.put(&FAILURES, device_id, &history);
+}
+
+/// The report in a bundle's fact, with the cause as the history stores it. `None` for the fact of a check.
+fn bundle_report(facts: &Facts, fact: &str) -> Option<Report> {
+    let mut report = Report::parse(facts.values.get(fact).filter(|_| fact.starts_with(STATE))?);
+    report.cause = check::cut(report.cause, limits::DETAIL_VALUE);
+    Some(report)
+}
+
+/// Whether a bundle reports the state of this failure with another cause.
+fn has_other_cause(failure: &Failure, facts: &Facts) -> bool {
+    bundle_report(facts, &failure.fact).is_some_and(|report| {
+        let state = report.condition.map_or("", Condition::as_str);
+        state == failure.state && report.cause != failure.cause
+    })
 }
 
 /// Begins the failures that nodes reported before the cluster had [`Feature::FailureHistory`].

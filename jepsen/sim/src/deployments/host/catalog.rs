@@ -1,5 +1,6 @@
 //! The [`Catalog`] of a seed: the versions of the bundle, each a [`Build`] with a [`Behaviour`].
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use palyra_bundle::life::{Millis, Profile};
@@ -97,6 +98,7 @@ impl Build {
                 checks: Vec::from_iter(has_check.then(|| "sells".to_owned())),
                 has_system_files: false,
                 file_secrets: Vec::new(),
+                readers: BTreeSet::new(),
             },
         }
     }
