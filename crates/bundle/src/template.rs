@@ -38,6 +38,8 @@ pub enum Syntax {
     /// `KEY=VALUE` without quotes, as in the connections of `NetworkManager`.
     #[serde(alias = "networkmanager", alias = "NetworkManager")]
     Keyfile,
+    /// `KEY = VALUE` in an INI file. Its dialects agree on no quotes or escapes, so a value must need none.
+    Ini,
     /// `wpa_supplicant`, which has double quotes but no escapes.
     #[serde(rename = "wpa_supplicant")]
     WpaSupplicant,
@@ -61,7 +63,7 @@ pub enum Variable<'a> {
 /// Where a placeholder stands in its line.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Position {
-    /// Between double quotes, or in the value of a key file.
+    /// Between double quotes, or in the value of a key file or an INI file.
     Quoted,
     /// It is a whole argument of a directive, so quotes may be added.
     Argument,
@@ -276,8 +278,9 @@ impl Scanner {
     fn read_unescaped(&mut self, character: char) {
         let separators = match self.syntax {
             // A key file has no quotes, and its key ends at the first equals sign.
-            Syntax::Keyfile => {
-                self.is_in_comment = self.is_at_start && character == '#';
+            Syntax::Keyfile | Syntax::Ini => {
+                let begins_comment = character == '#' || (character == ';' && self.syntax == Syntax::Ini);
+                self.is_in_comment = self.is_at_start && begins_comment;
                 self.is_at_start &= character != '=';
                 return;
             }
@@ -327,7 +330,7 @@ impl Scanner {
             _ if self.syntax == Syntax::Json && self.is_in_key(after) => Position::Directive,
             _ if self.is_at_start && self.syntax != Syntax::Json => Position::Directive,
             _ if self.is_lost || self.syntax == Syntax::Plain => Position::Elsewhere,
-            _ if self.syntax == Syntax::Keyfile => Position::Quoted,
+            _ if matches!(self.syntax, Syntax::Keyfile | Syntax::Ini) => Position::Quoted,
             Some('"') => Position::Quoted,
             None if is_whole && has_directives => Position::Argument,
             _ => Position::Elsewhere,
@@ -338,6 +341,13 @@ impl Scanner {
 /// Whether a character means nothing special in a configuration file.
 fn is_plain(character: char) -> bool {
     character.is_alphanumeric() || "._-+/".contains(character)
+}
+
+/// The quotes, escapes, comments and substitutions of the dialects of INI.
+const INI_SPECIAL: &str = "\"'`\\#;%$";
+
+fn is_literal_in_ini(character: char) -> bool {
+    !character.is_control() && !character.is_whitespace() && !INI_SPECIAL.contains(character)
 }
 
 /// The text that puts `value` into its field. The error continues a sentence that begins with the variable.
@@ -379,6 +389,9 @@ fn escape(value: &str, syntax: Syntax) -> Result<String, String> {
             "has both a double quote and #, after which wpa_supplicant would read a comment".to_owned(),
         );
     }
+    if syntax == Syntax::Ini && value.trim() != value {
+        return Err("begins or ends with white space, which an INI file loses".to_owned());
+    }
     let mut escaped = String::new();
     for character in value.chars() {
         match syntax {
@@ -388,6 +401,8 @@ fn escape(value: &str, syntax: Syntax) -> Result<String, String> {
                 _ if character.is_control() => return Err("has a control character".to_owned()),
                 _ => escaped.push(character),
             },
+            Syntax::Ini if character == ' ' || is_literal_in_ini(character) => escaped.push(character),
+            Syntax::Ini => return Err(format!("has a control character or one of {INI_SPECIAL}")),
             Syntax::WpaSupplicant if character.is_control() => {
                 return Err(
                     "has a line break or another control character, which wpa_supplicant cannot quote"

@@ -192,6 +192,19 @@ proptest! {
     }
 
     #[test]
+    fn value_in_an_ini_file_is_written_as_it_is_or_refused(value in HOSTILE) {
+        let template = "[auth]\nrealm = {{ secrets.wifi }}\n";
+        prop_assert!(fill(Syntax::Ini, template, "Oslo Sentrum: 1").is_ok());
+        if let Ok(filled) = fill(Syntax::Ini, template, &value) {
+            prop_assert_eq!(filled, format!("[auth]\nrealm = {value}\n"));
+            prop_assert_eq!(value.trim(), &value);
+            prop_assert!(!value.contains(['\n', '\r', '#', ';', '"', '\\', '%', '$']));
+        }
+        prop_assert!(fill(Syntax::Ini, "[{{ secrets.wifi }}]", &value).is_err());
+        prop_assert!(fill(Syntax::Ini, "; a = {{ secrets.wifi }}", "b c").is_err());
+    }
+
+    #[test]
     fn value_stays_in_its_field_for_wpa_supplicant(value in HOSTILE) {
         let starts_a_comment = value.contains('"') && value.contains('#');
         let can_be_quoted = !starts_a_comment && !value.contains(char::is_control);
