@@ -356,6 +356,20 @@ impl ScheduleRound {
     }
 }
 
+/// Whether the last work that ran to its end has failed. Resuming a schedule resets its count of failures, but proves
+/// nothing.
+fn has_failed_last(schedule: &Schedule) -> bool {
+    let mut started = schedule
+        .history
+        .iter()
+        .rev()
+        .filter(|occurrence| occurrence.work.is_some());
+    match started.find(|occurrence| !["", "cancelled"].contains(&occurrence.outcome.as_str())) {
+        Some(last) => last.outcome != "succeeded" && !last.only_absent,
+        None => schedule.failures > 0,
+    }
+}
+
 fn schedule(view: &dyn Read, checker: &mut Checker<'_>, it: &Schedule) -> Finding {
     let (health, name) = (checker.health(it), &it.name);
     let report = |severity, what: &str| {
@@ -375,7 +389,7 @@ fn schedule(view: &dyn Read, checker: &mut Checker<'_>, it: &Schedule) -> Findin
         health.state == "unapproved" || current.is_some_and(|it| it.state() == rollouts::State::Paused)
     };
     match health.state {
-        "active" if it.failures == 0 => Finding::Fine(report(Severity::Info, "has recovered")),
+        "active" if !has_failed_last(it) => Finding::Fine(report(Severity::Info, "has recovered")),
         "overdue" => Finding::Unknown,
         _ if health.problem.is_empty() || has_own_event() => Finding::Unknown,
         "paused" => Finding::Problem(report(Severity::Warning, "was paused")),
