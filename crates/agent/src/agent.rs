@@ -275,6 +275,14 @@ pub async fn pair(global: &Global, pair: Pair) -> Result {
         replace: pair.replace,
     };
     let before = identity(&pair.folder.dir());
+    let of_service = pair.folder.existing().dir();
+    if of_service != config.data_dir {
+        note(&format!(
+            "warning: this pairs a second node in {}; for the machine's service, add --data-dir {}",
+            config.data_dir.display(),
+            of_service.display()
+        ));
+    }
     let paired = palyra_node::pair(config, &PairingProgress::default())
         .await
         .map_err(|error| file.explain(error))?;

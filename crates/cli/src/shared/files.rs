@@ -183,7 +183,7 @@ impl Carry {
                 "E2586",
                 format!("{node} does not offer {capability}"),
             );
-            let next = "the machine's owner must list directories for it: palyra node cp --help";
+            let next = "the machine's owner must list a directory that exists: palyra node cp --help";
             return Err(error.with_next(next).into());
         };
         let DeclaredFiles { inputs, outputs } = offered.files.unwrap_or_default();

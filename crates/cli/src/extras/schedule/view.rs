@@ -160,8 +160,15 @@ impl Record for OccurrenceView {
     const COLUMNS: &'static [Field<Self>] = &[
         column("SLOT").cell(|row, _| clock::to_text(row.at)),
         column("OUTCOME").cell(|row, _| row.outcome.clone()),
-        text("WORK OR REASON")
-            .cell(|row, _| format!("{}{}", name_or_id(&row.rollout, &row.work_id), row.reason)),
+        text("WORK OR REASON").cell(|row, _| {
+            let work = name_or_id(&row.rollout, &row.work_id);
+            let separator = if work.is_empty() || row.reason.is_empty() {
+                ""
+            } else {
+                ": "
+            };
+            format!("{work}{separator}{}", row.reason)
+        }),
     ];
 
     fn key(&self) -> String {

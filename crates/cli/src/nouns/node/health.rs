@@ -165,6 +165,11 @@ pub(super) async fn list(client: &Client, out: Out, list: List) -> Result {
     if request.node.is_empty() && out.format.is_table() {
         note_absent(client, request.selector.clone()).await?;
     }
+    if checks.iter().any(|check| !check.cause.is_empty()) && out.format.is_table() {
+        note(
+            "a cause has the figures of the check's last change; for its time: palyra node health NODE --history",
+        );
+    }
     if checks.is_empty() && out.format.is_table() {
         note(
             match fetch(client, wire::ListChecksRequest { all: true, ..request }, 1)

@@ -147,14 +147,23 @@ impl StreamRefusal {
                 "use the owner's context, or start a run of your own: palyra run start --help".to_owned()
             }
             StreamRefusal::NotRunning { run_id, .. } => format!("palyra run describe {run_id}"),
-            StreamRefusal::NodeOffline { .. } => "try again when `palyra node ls` shows it online".to_owned(),
+            StreamRefusal::NodeOffline { node, .. } => format!(
+                "try again when `palyra node ls` shows it online; for its last failures: palyra node health {node} \
+                 --history"
+            ),
             StreamRefusal::NodeSilent { address, .. } => {
                 format!(
                     "check that the node's agent runs, is up to date, and can open TCP connections to {address}"
                 )
             }
-            StreamRefusal::NodeRefused { .. } => {
-                "look up the node's error code: palyra explain CODE".to_owned()
+            StreamRefusal::NodeRefused { cause, .. } => {
+                // The code is the node's own text, and must not become part of a command unless it is a plain word.
+                let code = cause.strip_prefix('[').and_then(|rest| rest.split_once(']'));
+                let code = code
+                    .map(|(code, _)| code)
+                    .filter(|code| code.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+                    .unwrap_or("CODE");
+                format!("look up the node's error code: palyra explain {code}")
             }
             StreamRefusal::UnknownTicket => "connect to the replica that issued the ticket".to_owned(),
             StreamRefusal::NoCopy { silent: 0, .. } => {

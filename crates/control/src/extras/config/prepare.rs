@@ -125,7 +125,10 @@ fn secret_by_label(
     if device.is_known_by_name(view) || Id::parse(node.trim()).is_some() {
         return Ok(Some(effect));
     }
-    let next = format!("check that machine, and then run `palyra node label {id} {label}` as an admin");
+    let next = format!(
+        "check that machine, and then run `palyra node label {id} {label}` as an admin; that command takes many \
+         machines at once"
+    );
     let doubt = match device.enrolment_key {
         Some(_) => "no admin has enrolled it by name: whoever holds an enrolment key chooses that",
         None => "no admin has enrolled it",
