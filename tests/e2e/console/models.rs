@@ -119,7 +119,8 @@ fn task_is_started_followed_approved_and_continued() {
         desk.work(),
         desk.pair("node", "web-1", &["--capabilities", &offered]),
     ];
-    desk.go("tasks", "Tasks");
+    // The navigation hides this page until a provider exists.
+    desk.open(1, "tasks");
     browser.sees("#s-no-provider-yet", "Add a provider");
     desk.inspect("tasks-empty");
     desk.palyra("provider set trial --url test --model echo");

@@ -51,6 +51,7 @@ help_and_hints() { # help_and_hints PROGRAM
     if grep -E "palyra node ($(paste -sd '|' <<<"$verbs"))|^  palyra " help; then die "this help needs palyra"; fi
     [ "$(grep -c '^  palyra-agent ' help)" -gt 15 ]
     while read -r example; do
+        example=${example//\$(cat /(}
         read -ra words <<<"${example%%[#\\|<>]*}"
         "$1" "${words[@]:1}" --help >/dev/null
     done < <(grep '^  palyra-agent ' help)

@@ -364,6 +364,8 @@ class Test:
     async def work_continues_at_another_replica(self):
         await self.kill()
         Path("discord.toml").write_text(self.config.replace("[tasks]", "[tasks]\nnetwork = true\nmemory = true"))
+        rights = "read,results,jobs,runs,models,approve,memory"
+        Path("anna.token").write_text(await run("palyra", "token", "create", "recall", "--allow", rights, "-o", "name"))
         await self.start()
         # The bridge defers before it calls the cluster.
         for name in ("r1", "r2", "r3"):
