@@ -74,7 +74,7 @@ impl Derived {
         if manifest.system_files.is_empty() {
             return Ok(derived);
         }
-        derived.identity = format!("{} {}", copy.digest, copy.config.digest());
+        derived.identity = identity(copy);
         for file in complete_files(copy, manifest) {
             match derive(copy, manifest, file) {
                 Ok(wanted) => derived.files.push(wanted),
@@ -107,6 +107,11 @@ impl Derived {
     fn first_failure(&self) -> Result<(), String> {
         self.failures.values().next().cloned().map_or(Ok(()), Err)
     }
+}
+
+/// Identifies a version with its settings and secrets.
+fn identity(copy: &Installed) -> String {
+    format!("{} {}", copy.digest, copy.config.digest())
 }
 
 fn derive(copy: &Installed, manifest: &Manifest, file: &SystemFile) -> Result<Wanted, String> {
@@ -199,6 +204,7 @@ pub(super) fn check(
         all.push(derive(copy, manifest, file).map_err(refuse)?);
     }
     ledger().check(&copy.name, &all)?;
+    check_can_be_tried(copy, manifest, &all)?;
     for (file, wanted) in manifest.system_files.iter().zip(&all) {
         validation::run(copy, file, &wanted.entry.bytes, has_root)
             .map_err(|why| format!("the file {}: {why}", file.path))?;
@@ -206,11 +212,33 @@ pub(super) fn check(
     Ok(())
 }
 
+/// Refuses to change a file whose unit is stopped. The trial would pass, and the unit's next start could then cut the
+/// machine off for good. A repair has no trial, and writes what has passed one.
+fn check_can_be_tried(copy: &Installed, manifest: &Manifest, files: &[Wanted]) -> Result<(), String> {
+    if !manifest.reaches_cluster() || ledger().record(&copy.name)?.written == identity(copy) {
+        return Ok(());
+    }
+    for file in files.iter().filter(|file| ledger().difference(file).is_some()) {
+        for unit in file.units.iter().filter(|unit| !brings_unit(manifest, unit)) {
+            if !should_run(unit) && crate::services::Properties::of(unit)?.is_idle() {
+                return Err(format!(
+                    "the file {} cannot be tried, because {unit} is stopped; start that unit, or accept the risk \
+                     with `reaches_cluster = false` in [trial]",
+                    file.path
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn brings_unit(manifest: &Manifest, unit: &str) -> bool {
+    let mut files = manifest.system_files.iter();
+    files.any(|file| file.path.ends_with(&format!("/{unit}")))
+}
+
 fn check_unit(unit: &str, settings: &Settings, manifest: &Manifest) -> Result<(), String> {
-    let is_brought = manifest
-        .system_files
-        .iter()
-        .any(|file| file.path.ends_with(&format!("/{unit}")));
+    let is_brought = brings_unit(manifest, unit);
     if unit == format!("{}.service", settings.unit) {
         Err("`reload` cannot name the agent's unit".to_owned())
     } else if !is_brought && property(unit, "LoadState")? == "not-found" {

@@ -54,8 +54,13 @@ system_files() {
     await 90 "the repair of an edit" on till-1 '! grep 192.0.2.9 /etc/chrony/conf.d/site.conf'
     says '4 working' palyra deployment wait base
     on till-1 'systemctl stop chrony'
-    await 90 "the stopped unit" says 'no unit chrony.service is running' palyra deployment describe base
+    await 90 "the stopped unit" says 'chrony.service is not running' palyra deployment describe base
     says '3 working, 1 stopped' palyra deployment describe base
+    echo '# untried' | push_base 1.0.1 /etc/chrony/conf.d/more.conf 'reload = "chrony"'
+    says '' palyra deployment pause base
+    fails 12 'cannot be tried, because chrony.service is stopped' palyra bundle install base@1.0.1 --node till-1 --yes
+    on till-1 'test ! -e /etc/chrony/conf.d/more.conf'
+    says '' palyra deployment resume base --yes --no-wait
     on till-1 'systemctl start chrony'
     await 90 "the started unit" says '4 working' palyra deployment describe base
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Millis;
-use crate::{Condition, Error, Manifest, Report, Result, State, Trial, Unpacked, Version};
+use crate::{Condition, Error, Manifest, Report, Result, State, SystemFile, Trial, Unpacked, Version};
 
 /// Something that has happened to a bundle.
 #[derive(Debug, Clone)]
@@ -191,8 +191,8 @@ pub struct Profile {
     pub has_system_files: bool,
     /// The names of the credentials in those files.
     pub file_secrets: Vec<String>,
-    /// The units that each of those files reloads, unless it has none.
-    pub readers: BTreeSet<Vec<String>>,
+    /// The units that those files reload.
+    pub readers: BTreeSet<String>,
 }
 
 impl Profile {
@@ -219,12 +219,7 @@ impl Profile {
                 .iter()
                 .flat_map(|file| file.secrets.clone())
                 .collect(),
-            readers: manifest
-                .system_files
-                .iter()
-                .map(|file| Vec::from_iter(file.units()))
-                .filter(|units| !units.is_empty())
-                .collect(),
+            readers: manifest.system_files.iter().flat_map(SystemFile::units).collect(),
         }
     }
 
@@ -244,7 +239,7 @@ pub struct Look {
     /// Whether to run the checks now. Otherwise the last result of each counts, if it has one.
     pub reruns_checks: bool,
     /// The [`Profile::readers`].
-    pub readers: BTreeSet<Vec<String>>,
+    pub readers: BTreeSet<String>,
 }
 
 /// The services and checks of a [`Look`], as they are now.
@@ -254,8 +249,8 @@ pub struct Observation {
     pub services: Vec<(String, ServiceState)>,
     /// The result of each check.
     pub checks: Vec<CheckResult>,
-    /// The readers of a system file of which none is running. Empty if there is no such file.
-    pub stopped_readers: Vec<String>,
+    /// The first of the readers that is not running.
+    pub stopped_reader: Option<String>,
 }
 
 /// The state of a service's unit.

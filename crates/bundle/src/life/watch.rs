@@ -45,8 +45,8 @@ pub(super) struct Watch {
     last_bad_at: Millis,
     failures: u32,
     recheck_at: Millis,
-    /// The last [`Observation::stopped_readers`]. They fail no trial, because a stopped unit must stay stopped.
-    stopped_readers: Vec<String>,
+    /// The last [`Observation::stopped_reader`]. It fails no trial of a version that leaves its file as it is.
+    stopped_reader: Option<String>,
 }
 
 impl Watch {
@@ -60,7 +60,7 @@ impl Watch {
         Watch {
             reported: Reported::Working,
             working_runs: observation.run_ids(),
-            stopped_readers: observation.stopped_readers.clone(),
+            stopped_reader: observation.stopped_reader.clone(),
             ..Watch::default()
         }
     }
@@ -73,10 +73,8 @@ impl Watch {
     }
 
     pub(super) fn health(&self) -> Option<Health> {
-        if matches!(self.reported, Reported::Working) && !self.stopped_readers.is_empty() {
-            let units = self.stopped_readers.join(" or ");
-            let cause =
-                format!("no unit {units} is running, so its system file is untried and not in effect");
+        if let (Reported::Working, Some(unit)) = (&self.reported, &self.stopped_reader) {
+            let cause = format!("{unit} is not running, so its system file is not in effect");
             return Some(Finding::new(Kind::Stopped, cause).health());
         }
         self.health_of_services()
@@ -130,7 +128,7 @@ impl Watch {
         if self.reruns_checks(now) {
             self.recheck_at = now + RECHECK_EVERY;
         }
-        self.stopped_readers.clone_from(&observation.stopped_readers);
+        self.stopped_reader.clone_from(&observation.stopped_reader);
         let was_in_doubt = std::mem::take(&mut self.is_in_doubt);
         let Some(finding) = self.find(profile, observation) else {
             if self.may_improve(now) {

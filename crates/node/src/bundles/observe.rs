@@ -54,23 +54,13 @@ impl Observer {
                     .push(checks.result(&name, look.reruns_checks).await);
             }
         }
-        for units in look.readers {
-            if self.are_idle(&units).await {
-                observation.stopped_readers = units;
+        for unit in look.readers {
+            if self.is_idle(&unit).await {
+                observation.stopped_reader = Some(unit);
                 break;
             }
         }
         observation
-    }
-
-    /// Whether none of these units runs. A file may name one unit in the ways of several distributions.
-    async fn are_idle(&mut self, units: &[String]) -> bool {
-        for unit in units {
-            if !self.is_idle(unit).await {
-                return false;
-            }
-        }
-        true
     }
 
     async fn is_idle(&mut self, unit: &str) -> bool {
