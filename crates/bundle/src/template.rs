@@ -58,6 +58,8 @@ pub enum Variable<'a> {
     RuntimeDirectory,
     /// `bundle_directory`
     BundleDirectory,
+    /// `credentials_directory`
+    CredentialsDirectory,
 }
 
 /// Where a placeholder stands in its line.
@@ -195,10 +197,12 @@ impl Variable<'_> {
             ("settings", setting) => Ok(Variable::Setting(setting)),
             ("secrets", secret) => Ok(Variable::Secret(secret)),
             ("state_directory", "") => Ok(Variable::StateDirectory),
+            ("credentials_directory", "") => Ok(Variable::CredentialsDirectory),
             ("runtime_directory", "") => Ok(Variable::RuntimeDirectory),
             ("bundle_directory", "") => Ok(Variable::BundleDirectory),
             _ => Err(format!(
-                "{name:?} is not settings.NAME, secrets.NAME, state_directory, runtime_directory or bundle_directory"
+                "{name:?} is not settings.NAME, secrets.NAME, state_directory, runtime_directory, \
+                 bundle_directory or credentials_directory"
             )),
         }
     }

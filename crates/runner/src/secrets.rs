@@ -14,7 +14,7 @@ use palyra_bundle::{Config, Installed, Manifest, Service, Template, Variable, se
 use palyra_host::files::{self, Folder};
 
 use super::{SOCKET, STORE, logs, store, units};
-use crate::services::{DIRECTORY, label};
+use crate::services::{DIRECTORY, credentials_dir, label};
 
 fn directory(bundle: &str) -> PathBuf {
     Path::new(STORE).join(".secrets").join(bundle)
@@ -143,6 +143,7 @@ pub(super) fn fill(
         Variable::Secret(name) => value(copy, name),
         Variable::StateDirectory => Some(format!("/var/lib/{DIRECTORY}/{label}")),
         Variable::RuntimeDirectory => Some(format!("/run/{DIRECTORY}/{label}")),
+        Variable::CredentialsDirectory => Some(credentials_dir(&label)),
         Variable::BundleDirectory => Some(copy.dir.display().to_string()),
     })
 }
