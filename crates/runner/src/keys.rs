@@ -24,7 +24,13 @@ pub(super) fn replace(settings: &Settings, new: &Verified, dir: &Path) -> palyra
     };
     match store().highest(KEYS)? {
         // The owner may have edited the list since, so a repeated installation leaves it alone.
-        Some(highest) if highest == new.version => return Ok(()),
+        Some(highest) if highest == new.version => {
+            // A directory can vanish, as from a tmpfs.
+            if let Some(choices) = settings.choices() {
+                make_shared(&choices.directories, &settings.unit);
+            }
+            return Ok(());
+        }
         Some(highest) if highest > new.version => {
             return Err(refuse("an older list could bring back a withdrawn key"));
         }

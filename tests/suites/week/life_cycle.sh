@@ -172,6 +172,9 @@ owner_file() {
     says running palyra node invoke own-1 service.restart --set unit=till
     fails 6 'must be one of: till' palyra node invoke own-1 service.restart --set unit=cron
     says '' palyra node cp owner-key.pub own-1:/srv/exchange/
+    on own-1 'rm -r /srv/exchange; palyra-agent reload >/dev/null 2>&1 || true'
+    says '' palyra deployment retry choices --yes --no-wait
+    await 120 "the vanished directory" says '' palyra node cp owner-key.pub own-1:/srv/exchange/
     says 'metrics ssh' palyra node describe own-1
     says "$(ssh-keygen -l -f release-key.pub | cut -d ' ' -f 2) palyra-agent,\* services" \
         guide owner 'palyra node ls --columns'
