@@ -196,6 +196,7 @@ last_night() {
     says 'the database is malformed; password \[secret\]' palyra node health audit-1 --history
     says '  till.service: Main process exited, code=killed' palyra node health audit-1 --history --check units
     says 'not online' palyra node health audit-1 --history
+    says 'the bundle acme-night is failing: .*status 3' palyra node health audit-1
     viewer=$(palyra token create night-viewer --role viewer -o name)
     says 'acme-night  *bundle  *failing .*status 3' env PALYRA_TOKEN="$viewer" palyra node health audit-1 --history
     lacks malformed env PALYRA_TOKEN="$viewer" palyra node health audit-1 --history -o json

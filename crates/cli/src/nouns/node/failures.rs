@@ -22,6 +22,31 @@ const COLUMNS: &[Field<FailureInfo>] = &[
     text("CAUSE").cell(|failure, _| failure.cause.clone()),
 ];
 
+/// Mentions the node's bundles that do not work, because they are no checks.
+pub(super) async fn note_bundles(client: &Client, node: &str) -> Result {
+    if features::require(client, Feature::FailureHistory, "--history")
+        .await
+        .is_err()
+    {
+        return Ok(());
+    }
+    let request = ListFailuresRequest {
+        node: node.to_owned(),
+        ..Default::default()
+    };
+    for failure in client.list_failures(request).await?.failures {
+        if failure.kind == "bundle" && failure.ended_at_ms == 0 {
+            let FailureInfo {
+                name, state, cause, ..
+            } = failure;
+            note(&harmless(&format!(
+                "the bundle {name} is {state}: {cause}; for its log, add --history"
+            )));
+        }
+    }
+    Ok(())
+}
+
 pub(super) async fn list(client: &Client, out: Out, node: &str, check: String) -> Result {
     features::require(client, Feature::FailureHistory, "--history").await?;
     let is_filtered = !check.is_empty();

@@ -165,6 +165,9 @@ pub(super) async fn list(client: &Client, out: Out, list: List) -> Result {
     if request.node.is_empty() && out.format.is_table() {
         note_absent(client, request.selector.clone()).await?;
     }
+    if !request.node.is_empty() && request.check.is_empty() && out.format.is_table() {
+        super::failures::note_bundles(client, &request.node).await?;
+    }
     if checks.iter().any(|check| !check.cause.is_empty()) && out.format.is_table() {
         note(
             "a cause has the figures of the check's last change; for its time: palyra node health NODE --history",
