@@ -152,7 +152,10 @@ guide() {
     done
     . <(block sh 5) >/dev/null
     if command -v jq >/dev/null; then
+        { await 60 "the token's request for approval" is_pending && . <(block sh 2); } >/dev/null &
+        approver=$!
         . <(block sh 6) >replies
+        wait $approver
         grep -q '"state": "ready"' replies
         grep -q PNG report.png
     else echo "skipped: browser: the guide's HTTP requests need jq"; fi
