@@ -10,17 +10,20 @@ use crate::upgrade::await_same_state;
 
 /// Upgrades the replicas in the order that `cluster upgrade status` names, until it has nothing more to do.
 fn upgrade(stored: &mut StoredCluster, operator: &Hands) {
-    let status = || {
+    // The status names a restarted replica until that has reported its new version.
+    let status_after = |upgraded: &str| {
         operator.until(&["cluster", "upgrade", "status"], |status| {
-            status["step"] != "wait"
+            status["step"] != "wait" && status["replica"] != upgraded
         })
     };
+    let mut upgraded = "none".to_owned();
     for _ in 1..=3 {
-        let id = status()["replica"].as_str().unwrap()[1..].parse().unwrap();
+        upgraded = status_after(&upgraded)["replica"].as_str().unwrap().to_owned();
+        let id = upgraded[1..].parse().unwrap();
         stored.stop(id);
         stored.start(id, Build::Current);
     }
-    let done = status();
+    let done = status_after(&upgraded);
     assert_eq!(done["step"], "done", "{done:#}");
     assert!(
         done["next"]
