@@ -81,3 +81,24 @@ applications() {
     on till-1 'test -s /var/lib/palyra-apps/shop.web/visits'
     echo "a service ran as its own user and at boot, waited for a sale, and came back by itself from a bad release"
 }
+
+# The service starts only if its template names the directories that systemd has given it.
+template_paths() {
+    mkdir acme-paths
+    echo '{{ credentials_directory }} {{ state_directory }} {{ runtime_directory }}' >acme-paths/paths
+    install /dev/stdin acme-paths/run <<'END'
+#!/bin/sh
+grep -Fx "$CREDENTIALS_DIRECTORY $STATE_DIRECTORY $RUNTIME_DIRECTORY" "$1" && exec sleep infinity
+END
+    push acme-paths 1 old-key <<'END'
+trial.healthy_for = "2s"
+[[service]]
+name = "compare"
+program = "./run"
+args = ["{paths}"]
+templates = [{ file = "paths" }]
+END
+    says '1 of 1 succeeded' palyra bundle install acme-paths@1 --node till-1 --yes
+    says '' palyra bundle uninstall acme-paths --node till-1 --yes
+    echo "a template named the directories of its service"
+}

@@ -8,7 +8,7 @@ cd "$(dirname "$0")/../../.."
 # `signers` and `theft` come last, because two machines then no longer trust the key with which other parts sign.
 parts=${*:-disks services patches true_checks package_jobs dnf4_updates dnf5_updates
     inventory scanner unit_logs last_night disruptions
-    root_jobs root_off root_bundles applications deployments pipelines upgrade
+    root_jobs root_off root_bundles applications template_paths deployments pipelines upgrade
     conversion migration damage half_alive failed_rotation single_rollback check_with_secret other_systems full_disk
     containers changes large_image system_files released_service package released_agent logins tools scrapes access
     images cloud_init owner_file released_owner replacement saved_data contractor cuts restored site_lost signers theft}

@@ -397,3 +397,47 @@ fn schedule(view: &dyn Read, checker: &mut Checker<'_>, it: &Schedule) -> Findin
         _ => Finding::Problem(report(Severity::Warning, "is blocked")),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use palyra_state::schedules::Occurrence;
+
+    use super::*;
+
+    fn started(outcome: &str) -> Occurrence {
+        Occurrence {
+            work: Some(Id::default()),
+            outcome: outcome.to_owned(),
+            ..Occurrence::default()
+        }
+    }
+
+    /// A schedule with this history, whose count of failures has been reset.
+    fn resumed(history: Vec<Occurrence>) -> Schedule {
+        Schedule {
+            history,
+            ..Schedule::default()
+        }
+    }
+
+    #[test]
+    fn only_a_success_ends_the_failure_of_a_resumed_schedule() {
+        let skipped = Occurrence {
+            work: None,
+            ..started("overlap")
+        };
+        let mut history = vec![started("failed"), skipped, started("cancelled"), started("")];
+        assert!(has_failed_last(&resumed(history.clone())));
+        history.push(started("succeeded"));
+        assert!(!has_failed_last(&resumed(history)));
+    }
+
+    #[test]
+    fn offline_machine_does_not_hold_back_the_recovery_of_a_schedule() {
+        let missed = Occurrence {
+            only_absent: true,
+            ..started("failed")
+        };
+        assert!(!has_failed_last(&resumed(vec![started("failed"), missed])));
+    }
+}
