@@ -85,10 +85,10 @@ applications() {
 # The service starts only if its template names the directories that systemd has given it.
 template_paths() {
     mkdir acme-paths
-    echo '{{ credentials_directory }} {{ state_directory }} {{ runtime_directory }}' >acme-paths/paths
+    echo 'paths {{ credentials_directory }} {{ state_directory }} {{ runtime_directory }}' >acme-paths/paths
     install /dev/stdin acme-paths/run <<'END'
 #!/bin/sh
-grep -Fx "$CREDENTIALS_DIRECTORY $STATE_DIRECTORY $RUNTIME_DIRECTORY" "$1" && exec sleep infinity
+grep -Fx "paths $CREDENTIALS_DIRECTORY $STATE_DIRECTORY $RUNTIME_DIRECTORY" "$1" && exec sleep infinity
 END
     push acme-paths 1 old-key <<'END'
 trial.healthy_for = "2s"
