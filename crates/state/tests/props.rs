@@ -64,6 +64,9 @@ fn play_in(mut world: World, steps: &[Step]) -> World {
     if steps.len() % 4 == 2 {
         crate::kit::shares::prepare(&mut world);
     }
+    if steps.len() % 16 == 6 {
+        history::policies::begin(&mut world);
+    }
     let mut sent: Vec<Sent> = Vec::new();
     for step in steps {
         world.advance(step.wait);
@@ -281,7 +284,12 @@ fn random_test_histories_cover_every_command_and_outcome() {
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
-    for length in [240; 64].into_iter().chain([42; 8]).chain([236; 4]) {
+    for length in [240; 64]
+        .into_iter()
+        .chain([42; 8])
+        .chain([236; 4])
+        .chain([70; 24])
+    {
         let steps = prop::collection::vec(step(), length)
             .new_tree(&mut runner)
             .unwrap()

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use palyra_state::identity::NewCertificate;
+use palyra_state::identity::{self, NewCertificate};
 use palyra_state::{
-    Actor, Applied, Command, Digest, Envelope, Fingerprint, Id, MemRead, Position, Reply, apply, cluster,
-    decode, invariants,
+    Actor, Applied, Command, Digest, Envelope, Fingerprint, Id, MemRead, Position, apply, cluster, decode,
+    invariants,
 };
 
 pub mod attack;
@@ -109,7 +109,7 @@ impl World {
         let before = self.checked.then(|| self.state.clone());
         self.state.absorb(&applied.writes);
         self.log.push((self.at, bytes));
-        if !applied.rows.is_empty() || has_renewed(&applied) {
+        if has_changed(&applied) {
             *self.effective.entry(envelope.command.name()).or_default() += 1;
         }
         if let Some(before) = before {
@@ -185,13 +185,26 @@ impl World {
     }
 }
 
-/// Whether the entry renewed a lease, which changes the state without writing a journal row.
-fn has_renewed(applied: &Applied) -> bool {
-    match &applied.reply {
-        Ok(Reply::LeasesRenewed(reply)) => reply.renewals.iter().any(|renewal| renewal.refusal.is_none()),
-        // Reserving tokens for a model call writes no journal row either.
-        Ok(Reply::Counted(held)) => held.count > 0,
-        _ => false,
+/// Whether the entry changed the data of a domain, with or without a journal row.
+fn has_changed(applied: &Applied) -> bool {
+    // The tables with lower tags hold bookkeeping and the journal.
+    const FIRST_DOMAIN_TAG: u8 = 0x10;
+    applied.writes.keys().any(|key| key[0] >= FIRST_DOMAIN_TAG)
+}
+
+/// Returns the node as an actor with its newest certificate.
+pub fn shown(world: &mut World, name: &str) -> Actor {
+    let device_id = world.id(name);
+    let newest = identity::certificates_of(
+        &world.state,
+        identity::CertificateKind::Node,
+        &device_id.to_string(),
+    )
+    .pop();
+    let fingerprint = newest.map_or_else(|| fingerprint(name), |found| found.fingerprint);
+    Actor::Node {
+        device_id,
+        fingerprint,
     }
 }
 

@@ -3,7 +3,6 @@
 use palyra_state::Actor;
 use palyra_state::dispatch::{Outcomes, Totals};
 use palyra_state::history::{Record, Sample};
-use palyra_state::tables::HISTORY;
 
 use super::Extra;
 use crate::kit::World;
@@ -23,13 +22,7 @@ pub const EXTRA: Extra = Extra {
 
 fn step(world: &mut World, chance: u8) {
     if chance % 16 == 9 {
-        let stored = |world: &World| HISTORY.list(&world.state, (), usize::MAX);
-        let before = stored(world);
         world.run(Actor::System, Record {});
-        // The command writes no journal row, by which other commands count as covered.
-        if stored(world) != before {
-            *world.effective.entry("history.record").or_default() += 1;
-        }
     }
 }
 

@@ -9,7 +9,7 @@ use palyra_state::{Command, Feature, Id, cluster};
 use super::Extra;
 use super::blobs::digest;
 use crate::kit::samples::{Samples, add, add_command, id};
-use crate::kit::{World, operator};
+use crate::kit::{World, operator, shown};
 
 pub const EXTRA: Extra = Extra {
     name: "data",
@@ -84,14 +84,15 @@ fn step(world: &mut World, chance: u8) {
     if !cluster::has(&world.state, Feature::SavedData) {
         return;
     }
-    let name = format!("n{}", world.index % 4);
+    // Two machines, so that a machine's copy, restore and confirmation often follow each other.
+    let name = format!("n{}", u64::from(world.index.is_multiple_of(4)));
     let device_id = world.id(&name);
-    let node = world.node(&name);
+    let node = shown(world, &name);
     let (actor, command) = match chance % 32 {
         3 | 4 => (operator("root"), schedule().into()),
         5..=12 => (node, upload(&format!("copy {}", world.index), 10).into()),
-        13 => (operator("root"), command(world, "request_restore", device_id)),
-        14 | 15 => (node, command(world, "confirm_restore", device_id)),
+        13 | 18 | 19 => (operator("root"), command(world, "request_restore", device_id)),
+        14 | 15 | 20..=23 => (node, command(world, "confirm_restore", device_id)),
         16 => (operator("root"), command(world, "remove_copies", device_id)),
         17 => (operator("root"), command(world, "cancel_restore", device_id)),
         _ => return,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use palyra_state::{Actor, Command, Id, cluster, identity};
 
 use super::Step;
-use crate::kit::{World, certificate, operator, replica};
+use crate::kit::{World, certificate, operator, replica, shown};
 
 /// Builds the device's next renewal. Sometimes it has a stale counter, as if a clone had sent it.
 pub(super) fn renewal(
@@ -97,21 +97,5 @@ pub(super) fn shown_operator(world: &World, name: &str) -> Actor {
             fingerprint: found.fingerprint,
         },
         None => operator(name),
-    }
-}
-
-/// Returns the node as an actor with its newest certificate.
-pub(super) fn shown(world: &mut World, name: &str) -> Actor {
-    let device_id = world.id(name);
-    let newest = identity::certificates_of(
-        &world.state,
-        identity::CertificateKind::Node,
-        &device_id.to_string(),
-    )
-    .pop();
-    let fingerprint = newest.map_or_else(|| crate::kit::fingerprint(name), |found| found.fingerprint);
-    Actor::Node {
-        device_id,
-        fingerprint,
     }
 }

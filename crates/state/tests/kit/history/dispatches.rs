@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use palyra_state::{Actor, Command, Feature, Id, dispatch, nodes};
 
-use super::{Step, shown};
-use crate::kit::{World, id_at, operator};
+use super::Step;
+use crate::kit::{World, id_at, operator, shown};
 
 fn waits(found: &dispatch::Dispatch) -> bool {
     found.state() == dispatch::State::AwaitingLocalMediation

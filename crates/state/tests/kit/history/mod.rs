@@ -5,7 +5,7 @@ mod approvals;
 mod authorities;
 mod certificates;
 mod dispatches;
-mod policies;
+pub(crate) mod policies;
 pub(crate) mod proxies;
 mod runs;
 pub(crate) mod vaults;
@@ -16,8 +16,8 @@ use palyra_state::cluster::ReplicaStatus;
 use palyra_state::{Actor, Command, Feature, access, ca, cluster, dispatch, identity, nodes, pairing};
 use proptest::prelude::*;
 
-use self::certificates::{shown, shown_operator};
-use crate::kit::{World, certificate, commands, id_at, operator, replica};
+use self::certificates::shown_operator;
+use crate::kit::{World, certificate, commands, id_at, operator, replica, shown};
 
 /// One step of a history: random numbers that pick the actor and the command, and the time to wait first.
 #[derive(Clone, Debug)]

@@ -6,6 +6,18 @@ use super::{Step, later};
 use crate::kit::policy::{judge, policy_decision, target};
 use crate::kit::{World, operator};
 
+/// Puts a policy in force, so that runs wait for permits. Random steps would rarely do that while a worker is free.
+pub(crate) fn begin(world: &mut World) {
+    world.accept(operator("root"), set());
+}
+
+fn set() -> policy::Set {
+    policy::Set {
+        text: "rules".to_owned(),
+        ..Default::default()
+    }
+}
+
 /// May pick a permit for a queued run or, rarely, a policy change. Returns `None` for run and worker steps.
 pub(super) fn command(world: &World, step: &Step) -> Option<(Actor, Command)> {
     let head = policy::head(&world.state);
@@ -13,11 +25,7 @@ pub(super) fn command(world: &World, step: &Step) -> Option<(Actor, Command)> {
         let change: Command = if head.in_force {
             policy::Remove::default().into()
         } else {
-            policy::Set {
-                text: "rules".to_owned(),
-                ..Default::default()
-            }
-            .into()
+            set().into()
         };
         return Some(later(world, operator("root"), change));
     }

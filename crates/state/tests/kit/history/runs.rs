@@ -8,8 +8,7 @@ use palyra_state::runs::{
 use palyra_state::{Actor, Command, Digest, Feature, Id, approvals, nodes, workers};
 
 use super::Step;
-use super::certificates::shown;
-use crate::kit::{World, id_at, operator, replica};
+use crate::kit::{World, id_at, operator, replica, shown};
 
 /// The tool that every honest worker offers.
 const TOOL: &str = "lint";

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use palyra_state::{Actor, Command, Feature, Id, cluster, identity, nodes, workers};
 
 use super::Step;
-use super::certificates::{renewal, shown};
-use crate::kit::{self, World, attack, operator};
+use super::certificates::renewal;
+use crate::kit::{self, World, attack, operator, shown};
 
 /// The edits that workers make to their statements. Most statements stay valid.
 const STEPS: [&[&str]; 8] = [
