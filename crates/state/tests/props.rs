@@ -284,12 +284,10 @@ fn random_test_histories_cover_every_command_and_outcome() {
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
-    for length in [240; 64]
-        .into_iter()
-        .chain([42; 8])
-        .chain([236; 4])
-        .chain([70; 24])
-    {
+    // The length of a history selects its domains and its beginning; see `play_in`.
+    let counts_and_lengths = [(64, 240), (8, 42), (8, 236), (24, 70)];
+    let lengths = counts_and_lengths.map(|(count, length)| vec![length; count]);
+    for length in lengths.concat() {
         let steps = prop::collection::vec(step(), length)
             .new_tree(&mut runner)
             .unwrap()

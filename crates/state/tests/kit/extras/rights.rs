@@ -123,7 +123,7 @@ fn step(world: &mut World, chance: u8) {
             root,
             add_service("robot", [0, world.at + HOUR][variant % 2]).into(),
         ),
-        3 => {
+        3 | 9 | 10 => {
             let [from, to] = [["root", "robot"], ["robot", "root"], ["tim", "robot"]][variant % 3];
             (
                 root,
