@@ -150,7 +150,9 @@ fn step(world: &mut World, chance: u8) {
             (root, removal.into())
         }
         7 => {
-            let name = "robot".to_owned();
+            // The robot rarely outlives its hour.
+            world.run(root, add_service("visitor", world.at + MINUTE));
+            let name = ["robot", "visitor"][variant % 2].to_owned();
             (Actor::System, ExpireOperator { name }.into())
         }
         8 => {
