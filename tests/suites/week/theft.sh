@@ -6,6 +6,12 @@ main_pid() { on "$1" 'systemctl show --value -p MainPID palyra-app-shop.web'; }
 # runbook START: runs a line of the runbook. Its ten minutes are replaced with the time of the theft.
 runbook() { local line; line=$(written stolen-laptop "$1") && eval "${line//10m/$stolen_at}"; }
 
+# runbook_row FINDING NAME: runs the first command in this row of the runbook's table.
+runbook_row() {
+    local line
+    line=$(written stolen-laptop "| $1 |" | cut -d '`' -f 2) && eval "${line//NAME/$2} --yes"
+}
+
 # Earlier parts may have left a deployment and a secret for the bundle `shop`.
 remove_earlier_shops() {
     local name
@@ -34,6 +40,17 @@ set_up_as_anna() {
     says '' anna pairing key create boxes --uses 5 --file boxes.key
 }
 
+# The thief installs a bundle with a service, and signs it with the key on the laptop.
+plant() { # plant BUNDLE
+    mkdir "$1"
+    printf 'name = "%s"\nversion = "1"\n[[service]]\nname = "miner"\nprogram = "sleep"\nargs = ["infinity"]\n' "$1" \
+        >"$1/bundle.toml"
+    says '' anna bundle pack "$1" --key shop-key --out "$1.bundle"
+    says '' anna bundle push "$1.bundle"
+    says '1 of 1 succeeded' anna bundle install "$1@1" --yes --node till-4
+}
+miner_state() { on till-4 "systemctl show --value -p ActiveState palyra-app-$1.miner"; } # miner_state BUNDLE
+
 theft() {
     local stolen_at pid began start beats
     remove_earlier_shops
@@ -43,6 +60,8 @@ theft() {
     stolen_at=$(date -u +%FT%T.%3NZ)
     says '' anna notify create leak --url "http://127.0.0.1:$(head -n 1 logs/leak.out)/" --loopback
     says '' anna schedule create backdoor --every 10s --node till-2 --capability echo
+    plant acme-found
+    plant acme-missed
     start watching env PALYRA_HOME=laptop bin/palyra journal --follow
 
     began=$SECONDS
@@ -55,6 +74,9 @@ theft() {
     says 'paused' palyra schedule get backdoor
     says 'leak  *.*\(suspended\|paused\)' palyra notify ls
     says 'backdoor' runbook 'palyra journal'
+    says '^active$' miner_state acme-found
+    says '4 of 4 succeeded' runbook_row 'an installed bundle' acme-found
+    says '^inactive$' miner_state acme-found
     beats=$(palyra journal --subject heartbeat -o jsonl | tail -n 1)
 
     for start in ssh-keygen 'palyra bundle '{sign,push}' shop' 'palyra deployment set' mkdir "printf '[[" \
@@ -64,9 +86,16 @@ theft() {
     says '2 of 2 succeeded' runbook 'palyra bundle install'
     says '2 of 2 current' runbook 'palyra deployment wait'
     says 'alerts' runbook 'palyra notify ls'
-    lacks 'till-' runbook 'palyra node ls'
+    lacks 'till-' runbook "palyra node ls -l 'site"
     says "^$pid\$" main_pid till-2
     admits till-2 'kept safe'
+
+    # A service that was overlooked outlives its key. Its machine reports it, and the same row still removes it.
+    says '^active$' miner_state acme-missed
+    says 'till-4' runbook 'palyra node ls -l fact.unavailable'
+    says '4 of 4 succeeded' runbook_row 'an installed bundle' acme-missed
+    says '^inactive$' miner_state acme-missed
+    lacks 'till-' runbook 'palyra node ls -l fact.unavailable'
 
     # The stolen key signs nothing that a machine accepts, the new one does, and Anna's schedule and alerts go on.
     push_shop 4.1
