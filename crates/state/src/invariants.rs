@@ -20,7 +20,7 @@ mod trust;
 mod vault;
 mod workers;
 
-pub use steps::check_step;
+pub use steps::{check_step, domain_changes};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

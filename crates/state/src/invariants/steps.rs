@@ -15,6 +15,12 @@ use crate::{access, cluster, dispatch, meta, nodes, tables};
 /// Tables with a tag up to this value hold bookkeeping and the journal; the others hold domain data.
 const BOOKKEEPING: u8 = 0x0F;
 
+/// Returns how many keys of domain data the entry has changed, with or without a journal row.
+#[must_use]
+pub fn domain_changes(applied: &Applied) -> usize {
+    applied.writes.keys().filter(|key| key[0] > BOOKKEEPING).count()
+}
+
 /// Checks one entry, given the state before and after it and its result. Returns the violations.
 #[must_use]
 pub fn check_step(
@@ -50,7 +56,7 @@ pub fn check_step(
 const UNJOURNALED: [&str; 3] = ["leases.renew", "leases.put_artifact", "pairing.sweep_keys"];
 
 fn effects_are_journaled(envelope: &Envelope, applied: &Applied, findings: &mut Findings) {
-    let changes = applied.writes.keys().filter(|key| key[0] > BOOKKEEPING).count();
+    let changes = domain_changes(applied);
     let name = envelope.command.name();
     let unjournaled =
         UNJOURNALED.contains(&name) || EXTRAS.iter().any(|extra| extra.unjournaled.contains(&name));

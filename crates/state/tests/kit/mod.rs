@@ -109,7 +109,7 @@ impl World {
         let before = self.checked.then(|| self.state.clone());
         self.state.absorb(&applied.writes);
         self.log.push((self.at, bytes));
-        if has_changed(&applied) {
+        if invariants::domain_changes(&applied) > 0 {
             *self.effective.entry(envelope.command.name()).or_default() += 1;
         }
         if let Some(before) = before {
@@ -183,13 +183,6 @@ impl World {
             fingerprint: fingerprint(name),
         }
     }
-}
-
-/// Whether the entry changed the data of a domain, with or without a journal row.
-fn has_changed(applied: &Applied) -> bool {
-    // The tables with lower tags hold bookkeeping and the journal.
-    const FIRST_DOMAIN_TAG: u8 = 0x10;
-    applied.writes.keys().any(|key| key[0] >= FIRST_DOMAIN_TAG)
 }
 
 /// Returns the node as an actor with its newest certificate.
