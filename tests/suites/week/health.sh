@@ -286,14 +286,15 @@ full_disk() {
     push_service acme-fe 1 "$runs_forever" "$secret"
     says '1 working' deploy acme-fe 1 small
 
-    push_service acme-fe 2 "$fills" "$secret"
+    # The trial must last until the disk is full, which takes a while on a busy host.
+    healthy_for=2m push_service acme-fe 2 "$fills" "$secret"
     fails 7 'version 1 runs again' deploy acme-fe 2 small
     on small 'rm /var/lib/palyra-apps/acme-fe.d/cache'
 
     # With the copy of the data, the old version also finds room to write.
     push_service acme-fe 3 "head -c 1M /dev/zero >>log || exit 9; $runs_forever" "$secret"
     says '1 working' deploy acme-fe 3 small
-    trial='trial.restore_data = true' push_service acme-fe 4 "$fills" "$secret"
+    healthy_for=2m trial='trial.restore_data = true' push_service acme-fe 4 "$fills" "$secret"
     fails 7 'version 3 runs again' deploy acme-fe 4 small
     # The failed version's data fill the disk, and give way to the next installation.
     fails 7 'version 3 runs again' palyra deployment retry acme-fe
