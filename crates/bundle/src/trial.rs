@@ -125,7 +125,8 @@ impl Failure {
     pub(crate) fn unchecked(cause: &str) -> Failure {
         let reason = format!(
             "could not be checked: the cluster did not take a new connection with it or without it ({cause}). \
-             This says nothing about the change; try again"
+             Either the cluster or the network was down, or the earlier files have not undone the change. Before \
+             you go on, run on the machine: palyra-agent check-network"
         );
         Failure::new("could_not_check", reason)
     }

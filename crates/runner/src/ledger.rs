@@ -51,6 +51,9 @@ pub struct Record {
     pub to_reload: BTreeSet<String>,
     /// The units that ran before the change, which may still be undone. They must run after it too.
     pub running: BTreeSet<String>,
+    /// For each unit of a firewall, the tables that it has touched in such a change, with their earlier digests.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub firewall_tables: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

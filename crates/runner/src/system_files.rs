@@ -3,6 +3,7 @@
 //! Invariants: a file's contents come only from a source that matches the signed manifest; a unit that did not run
 //! before a change is not started by it.
 
+mod firewall;
 mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -373,9 +374,19 @@ fn reload(record: &mut Record) -> Result<(), String> {
         } else {
             "reload-or-restart"
         };
-        match call("timeout", &["5m", "systemctl", verb, "--", &unit]) {
-            Err(error) if record.running.contains(&unit) => {
-                tracing::warn!("{}", error.message.escape_debug());
+        let reload_unit = || {
+            let reloaded = call("timeout", &["5m", "systemctl", verb, "--", &unit]);
+            reloaded.map(drop).map_err(|error| error.message)
+        };
+        let reloaded = if firewall::UNITS.contains(&unit.as_str()) {
+            let earlier = record.firewall_tables.entry(unit.clone()).or_default();
+            firewall::reload_cleanly(earlier, &reload_unit)
+        } else {
+            reload_unit()
+        };
+        match reloaded {
+            Err(cause) if record.running.contains(&unit) => {
+                tracing::warn!("{}", cause.escape_debug());
                 result = result.and(Err(format!(
                     "{unit} has failed to read its new files; on the machine: journalctl -u {unit}"
                 )));
@@ -399,10 +410,13 @@ pub(super) fn check_units(bundle: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Forgets which units ran, once no change of the bundle can be undone.
+/// Forgets which units ran and what the firewall had, once no change of the bundle can be undone.
 pub(super) fn settle(bundle: &str) -> Result<(), String> {
     let mut record = ledger().record(bundle)?;
     record.running.retain(|unit| record.to_reload.contains(unit));
+    record
+        .firewall_tables
+        .retain(|unit, _| record.to_reload.contains(unit));
     ledger().save(bundle, &record)
 }
 

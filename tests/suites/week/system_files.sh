@@ -97,6 +97,7 @@ END
     lacks palyra-undo on "$first" 'ls -R /etc/systemd/system'
     says '' palyra deployment rm base --yes
 
+    firewall_with_a_new_table
     wifi_password
     lost_cluster
     partial_undo
@@ -108,6 +109,20 @@ END
         ungrant "$name"
     done
     echo "all machines got a time server and a key; a firewall, sshd and a stopped agent each undid their change"
+}
+
+# No version flushes the rules, as on a machine where another program has some too.
+firewall_with_a_new_table() {
+    local drops='chain out { type filter hook output priority 0; tcp flags & (syn | ack) == syn drop; }'
+    on till-1 'nft add table inet containers'
+    printf 'table inet shop {\n}\n' | push_base 1.5 /etc/nftables.conf 'reload = "nftables"'
+    says '1 of 1 succeeded' palyra bundle install base@1.5 --node till-1 --yes
+    on till-1 'nft list ruleset >/run/rules'
+    printf 'table inet %s {\n%s\n}\n' shop "$drops" egress "$drops" |
+        push_base 1.6 /etc/nftables.conf 'reload = "nftables"'
+    fails 12 'version 1.5 runs again, because version 1.6 cut' palyra bundle install base@1.6 --node till-1 --yes
+    on till-1 'diff <(sort /run/rules) <(nft list ruleset | sort)'
+    says '1 of 1 succeeded' palyra bundle install base@1.0 --node till-1 --yes
 }
 
 # A secret in a file changes without a release, stays in its field, and leaves with the file.
