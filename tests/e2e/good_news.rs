@@ -194,6 +194,7 @@ faults! {
     backup_damaged: run("for file in backups/*; do echo damage | dd of=$file bs=1 seek=9000 conv=notrunc; done");
     files_limited: run("prlimit --pid \"$(cat r1/palyrad.lock)\" --nofile=100:100");
     job_failed: always(fail_a_job);
+    rollout_failed: always(fail_a_rollout);
     database_damaged: always(damage_database);
     clock_wrong: always(set_one_clock_ahead);
     root_expiring: always(start_just_before_the_root_expires);
@@ -206,6 +207,13 @@ faults! {
 fn fail_a_job(cluster: &mut Healthy) {
     cluster.lab.sh("kill -STOP \"$(cat n1.pid)\"").ok();
     cluster.lab.run("node invoke n1 echo --timeout 1s --wait");
+}
+
+fn fail_a_rollout(cluster: &mut Healthy) {
+    cluster.lab.stop("n1");
+    cluster
+        .lab
+        .run("rollout start echo --node n1 --waves 1 --until 2s --yes");
 }
 
 fn damage_database(cluster: &mut Healthy) {

@@ -22,6 +22,7 @@ pub(super) fn check(facts: &Facts, found: &mut Findings) -> Option<String> {
             work.failed_jobs,
             "palyra job ls --state failed,timed_out,rejected,session_lost",
         ),
+        (work.rollouts_failed, "palyra rollout ls --state failed"),
         (
             work.failed_runs,
             "palyra run ls --state failed,timed_out,refused,lost",
