@@ -53,6 +53,7 @@ inventory() {
     says '1 matching, 1 not matching, 1 unknown' audit ls --package till --below 1.10
     says '^audit-2  *till  *1.0 .*offline  *as last seen' audit ls --package till --below 1.10
     says '3 matching' audit ls --package till --below 1.10 --at "$before"
+    says 'removed since then are not counted' audit ls --package till --at "$before"
     says '^till  *all  *upgraded  *1.0  *1.10$' palyra inventory diff audit-1 --since "$before"
     lacks till-theme palyra inventory diff audit-1 --since "$before"
     says '' guide inventory 'palyra inventory update' --dry-run

@@ -191,6 +191,9 @@ async fn fetch(client: &Client, mut request: ListInventoryRequest) -> Result<Lis
         request.page = Some(Page { after, limit: 0 });
     }
     all.machines.sort_by(|left, right| left.node.cmp(&right.node));
+    if request.at_ms != 0 {
+        note("machines that have been removed since then are not counted, because their history is deleted");
+    }
     if all.others_away > 0 {
         note(&format!(
             "warning: machines that did not match when they were last seen, but may have changed since: {}",
