@@ -2,12 +2,15 @@
 
 use std::path::Path;
 
+/// The directory in which the packaged unit looks for the data directory of a replica.
+pub const REPLICAS_DIR: &str = "/var/lib/palyra";
+
 /// The command that starts the replica with this `palyrad.toml` through its unit. `None` if no unit would run it.
 #[must_use]
 pub fn start_command(config: &Path) -> Option<String> {
     let dir = config
         .parent()
-        .filter(|dir| dir.parent() == Some(Path::new("/var/lib/palyra")))?;
+        .filter(|dir| dir.parent() == Some(Path::new(REPLICAS_DIR)))?;
     let has_unit = |prefix| {
         Path::new(prefix)
             .join("lib/systemd/system/palyrad@.service")

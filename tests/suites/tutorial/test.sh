@@ -75,6 +75,8 @@ for block in "$run"/share/block*; do
             { tail -n 30 "$run/screen"; exit 1; }
     done
 done
+fails 3 'usermod -aG' lab shell r1 runuser -u nobody -- env HOME=/tmp/nobody \
+    palyra cluster init --data-dir /var/lib/palyra/other
 [ "$(as_user r1 'palyra cluster status -o json' | field voters)" = 3 ]
 says '^ok  *backups' cat "$run/screen"
 lacks 'does not let the cluster upgrade' cat "$run/screen"

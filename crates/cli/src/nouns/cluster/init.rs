@@ -9,13 +9,14 @@
 //! encryption key comes from that command and is never written.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use palyra_backup::offline::kek_section;
 use palyra_client::context::{Adding, Contexts, check_name};
 use palyra_client::{Class, fill_random, new_ulid, wall_ms};
 use palyra_host::files::{Folder, Mode, create_new, make_dir};
+use palyra_host::unit::REPLICAS_DIR;
 use palyra_pki::ca::{CaError, HostNames, IssuedCert};
 use palyra_pki::layout::{self, NewConfig};
 use palyra_pki::{
@@ -356,6 +357,17 @@ fn recorded(issued: &IssuedCert) -> Result<NewCertificate> {
     })
 }
 
+/// The package gives its directory of replicas to the group of administrators, which not every user of sudo is in.
+fn directory_failure(parent: &Path, path: &Path, error: &io::Error) -> Failure {
+    if error.kind() != io::ErrorKind::PermissionDenied || parent != Path::new(REPLICAS_DIR) {
+        return Failure::file("create the directory", path, error);
+    }
+    let message = format!("cannot create a directory in {REPLICAS_DIR}: {error}");
+    let next =
+        format!("join its group, and log in again: sudo usermod -aG $(stat -c %G {REPLICAS_DIR}) $USER");
+    Failure::local(Class::Denied, message, next)
+}
+
 /// Writes and syncs all files in a staging directory next to `data_dir`. If `data_dir` already exists, stages inside it
 /// instead, because it may be a separate volume.
 fn write_aside(data_dir: &Path, init: &Init, newborn: &NewCluster) -> Result<PathBuf> {
@@ -369,8 +381,7 @@ fn write_aside(data_dir: &Path, init: &Init, newborn: &NewCluster) -> Result<Pat
     };
     let aside = parent.join(format!("{}{}", aside_prefix(name), std::process::id()));
     let tls = aside.join(layout::TLS_DIR);
-    make_dir(&tls, 0o700, Folder::Any)
-        .map_err(|error| Failure::file("create the directory", &tls, &error))?;
+    make_dir(&tls, 0o700, Folder::Any).map_err(|error| directory_failure(parent, &tls, &error))?;
     let mut config = layout::render_config(&NewConfig {
         cluster_id: &newborn.cluster_id,
         trust_domain: newborn.trust_domain.as_str(),
