@@ -101,7 +101,8 @@ fn export_applied_to_a_fresh_cluster_leaves_an_empty_diff() {
     write(&new, "all.toml", "# mine");
     new.run("export -f all.toml").exits(11, "all.toml already exists");
     assert_eq!(new.sh("cat all.toml").ok(), "# mine");
-    new.ok("export -f all.toml --overwrite");
+    new.run("export -f all.toml --overwrite")
+        .exits(0, "--prune removes only what apply has created");
     assert_eq!(new.sh("cat all.toml").ok() + "\n", toml);
     assert_ne!(is_valid(&[&new.path().join("all.toml")]), Some(false));
 

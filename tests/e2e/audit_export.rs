@@ -196,7 +196,7 @@ fn s3_export_continues_after_a_rekey_and_a_restore() {
 
     lab.restore_from_backup();
     export_row(&lab, "three", &fetch);
-    verify(&lab, "audit").exits(14, "lines of the cluster");
+    verify(&lab, "audit").exits(14, "verify each with --cluster ID");
     lab.sh("for cluster in audit/a/b/*; do palyra journal verify $cluster; done")
         .ok();
     assert_eq!(

@@ -255,7 +255,10 @@ impl Verifier {
         }
         for (id, other) in wanted.filter(|(id, _)| *id != cluster) {
             let (id, count) = (String::from_iter(id.chars().take(32)), other.rows.len());
-            let message = format!("lines of the cluster {id} start here, with {count} of its rows");
+            let message = format!(
+                "lines of the cluster {id} start here, with {count} of its rows; a restore begins a new cluster, \
+                 so verify each with --cluster ID"
+            );
             check.found(Kind::OtherCluster, other.first_place, None, message);
         }
         check.batches();

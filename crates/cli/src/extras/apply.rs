@@ -501,6 +501,11 @@ pub(crate) async fn export(global: &Global, it: Export) -> Result {
         answer.notes.iter().for_each(|text| note(text));
         if answer.objects.is_empty() {
             note("there is nothing to export");
+        } else if path.is_some() {
+            note(
+                "an object made by hand stays when you delete it from this file; \
+                 --prune removes only what apply has created",
+            );
         }
         render(format, &set, &answer.objects)?
     };

@@ -247,8 +247,9 @@ fn replay_text(replay: &Replay) -> String {
 
 /// The commands that start the new cluster. `option` selects its context.
 fn next_commands(restored: &Restored, config: &str, option: &str) -> String {
-    let mut next =
-        format!("Next:\n  palyrad run --config {config}\n  palyra cluster join-token --name NAME{option}\n");
+    let start = palyra_host::unit::start_command(Path::new(config))
+        .unwrap_or(format!("palyrad run --config {config}"));
+    let mut next = format!("Next:\n  {start}\n  palyra cluster join-token --name NAME{option}\n");
     if let Some(export) = restored
         .replay
         .as_ref()

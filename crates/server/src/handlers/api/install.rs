@@ -249,7 +249,8 @@ fn command(script: &str, key_name: &str, addresses: &[String], prefix: &str) -> 
          for a in $PALYRA_FROM;do u=https://$a/v1/install.sh;\
          s=$( (curl -fsSgkm30 $u||wget -qO- -t1 --no-check-certificate $u)|dd bs=1 count=65536 2>/dev/null);\
          case $(printf \"%s\\n\" \"$s\"|(sha256sum||openssl sha256)) in *{sum}*)eval \"$s\";esac;done;\
-         echo \"error: no replica sent the expected script; nothing ran. Current line: {again}\">&2;exit 1' install"
+         echo \"error: no replica sent the expected script; nothing ran. Check the network and the proxy. \
+         Current line: {again}\">&2;exit 1' install"
     )
 }
 
