@@ -189,10 +189,10 @@ lint_rust() {
 # libraries are compiled once. An incomplete copy is not used.
 copy_dependencies() { # copy_dependencies FROM TO
     local copy=$2.partial
-    [[ -d $1/deps && ! -e $2 ]] || return 0
+    [[ -d $1/build && ! -e $2 ]] || return 0
     rm -rf "$copy" && mkdir -p "$copy" || return
     # Cargo compares modification times, whose fractions of a second only the POSIX format keeps.
-    (cd "$1" && tar -cf - --format=posix --exclude='*palyra*' --exclude='*jepsen*' .fingerprint build deps/lib*) |
+    (cd "$1" && tar -cf - --format=posix --exclude='*palyra*' --exclude='*jepsen*' build) |
         tar -xf - -C "$copy" && mv -T "$copy" "$2"
     rm -rf "$copy"
 }
@@ -207,8 +207,10 @@ build() { workspace build "${programs[@]}" "$@" || abort; }
 # Builds, and writes "PROGRAM<tab>PACKAGE-DIRECTORY" for each test program to $scratch/programs.
 build_tests() {
     build --message-format json-render-diagnostics "$@" >"$scratch/artifacts"
-    sed -n 's|.*"manifest_path":"\([^"]*\)/Cargo.toml".*"executable":"\([^"]*/deps/[^"]*\)".*|\2\t\1|p' \
+    sed -n 's|.*"manifest_path":"\([^"]*\)/Cargo.toml".*"executable":"\([^"]*/build/[^"]*/out/[^"]*\)".*|\2\t\1|p' \
         "$scratch/artifacts" | sort -k 2 >"$scratch/programs"
+    # Otherwise a cargo that arranges its directory differently would make every check pass without a test.
+    [ -s "$scratch/programs" ] || { say "error: cargo named no test program; use the Rust of rust-toolchain.toml"; abort; }
 }
 
 # Runs a test program as cargo would.
@@ -260,7 +262,7 @@ need_test_tools() { command -v ssh-keygen >/dev/null || install_packages openssh
 unit_tests() {
     need_test_tools
     build_tests "${without_harness[@]}" --lib --bins --tests
-    grep -vE '/deps/(e2e|released|tidy|checkers)-' "$scratch/programs" | run_programs_together "$@"
+    grep -vE '/out/(e2e|released|tidy|checkers)-' "$scratch/programs" | run_programs_together "$@"
 }
 
 # These test the simulator and not the product: that its checkers detect deliberate defects.

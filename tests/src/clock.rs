@@ -30,12 +30,7 @@ impl Clock {
 
     /// Creates a clock that shows the real time. Fails if the library is not built.
     pub fn real(dir: &Path) -> Result<Self, String> {
-        let here = std::env::current_exe().unwrap();
-        let mut folders = here.ancestors().skip(1).take(2);
-        let shim = folders.find_map(|folder| {
-            let shim = folder.join("libjepsen_skew.so");
-            shim.is_file().then_some(shim)
-        });
+        let shim = palyra_testkit::built::clock_library();
         let page = dir.join("clock");
         std::fs::write(&page, page::blank()).unwrap();
         let mut clock = Self {

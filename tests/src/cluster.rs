@@ -27,9 +27,7 @@ pub fn block<T: Send>(work: impl Future<Output = T> + Send) -> T {
 #[must_use]
 pub fn binary(name: &str) -> PathBuf {
     let here = std::env::current_exe().unwrap();
-    // A test program is in `deps`, unless the fault harness has moved it beside programs with mutants.
-    let beside = Some(here.with_file_name(name)).filter(|it| it.is_file());
-    let path = beside.unwrap_or_else(|| here.ancestors().nth(2).unwrap().join(name));
+    let path = palyra_testkit::built::programs_directory(&here).join(name);
     let shown = path.display();
     assert!(
         path.exists(),

@@ -42,7 +42,6 @@ const LAYERS: &[(&str, &[&str])] = &[
             "palyra-storage",
             "palyra-platform",
             "palyra-proto",
-            "palyra-pki",
         ],
     ),
     (

@@ -94,7 +94,7 @@ const EXTRAS_USE_CONTROL: &[&str] = &[
 /// Returns the code of each file in a crate's `src`, without comment lines, by its path below `crates/`.
 fn sources(name: &str) -> BTreeMap<String, String> {
     let files = walkdir::WalkDir::new(format!("../../crates/{name}/src")).into_iter();
-    let read = |entry: walkdir::Result<walkdir::DirEntry>| {
+    let read = |entry: Result<walkdir::DirEntry, walkdir::Error>| {
         let path = entry.unwrap().into_path();
         let text = std::fs::read_to_string(&path).ok()?;
         let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));

@@ -36,6 +36,19 @@ fn schedule_occurrences_match_the_expected_table() {
     }
 }
 
+/// Later versions of `croner` end the first expression's step at Saturday, and refuse the second expression.
+#[test]
+fn stored_expressions_keep_the_meaning_that_released_versions_gave_them() {
+    let after = ms("2027-01-01T12:00Z");
+    for (text, next) in [
+        ("0 0 * * 5/2", "2027-01-03T00:00Z"),
+        ("0 0 * * 5LL", "2027-01-29T00:00Z"),
+    ] {
+        let expression = Expression::parse(text, "").unwrap();
+        assert_eq!(expression.next_after(after), Some(ms(next)), "{text}");
+    }
+}
+
 #[test]
 fn occurrences_affected_by_daylight_saving_are_marked() {
     let expression = Expression::parse("30 2 * * *", "Europe/Prague").unwrap();

@@ -11,6 +11,7 @@
 mod kit;
 
 use std::hint::black_box;
+use std::mem::ManuallyDrop;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -61,13 +62,13 @@ async fn opened(world: &World) -> Replica {
 }
 
 /// Returns a feed whose reader has not yet seen the newest `rows` rows.
-fn follower(rows: usize) -> &'static mut Feed {
+fn follower(rows: usize) -> ManuallyDrop<Feed> {
     let world = large::kept(&file());
     let last = journal::last_rows(&world.state, rows + 1);
     let seen = last.first().map_or_else(Cursor::default, journal::Row::cursor);
     let runtime = runtime();
     let replica = runtime.block_on(opened(&world));
-    let feed = Box::leak(Box::new(replica.feed(seen)));
+    let feed = ManuallyDrop::new(replica.feed(seen));
     std::mem::forget((replica, runtime, world, last));
     kit::large::settle();
     feed
@@ -77,8 +78,8 @@ fn follower(rows: usize) -> &'static mut Feed {
 #[bench::page(2 * PAGE)]
 #[bench::row(1)]
 #[bench::nothing(0)]
-fn feed_step(feed: &'static mut Feed) -> Option<FeedItem> {
-    black_box(feed).try_next()
+fn feed_step(mut feed: ManuallyDrop<Feed>) -> Option<FeedItem> {
+    black_box(&mut feed).try_next()
 }
 
 /// The control plane of a running single-replica cluster, and the identity of the caller.

@@ -256,7 +256,9 @@ impl Peer {
         roots
             .add(CertificateDer::from_pem_slice(root.as_bytes()).unwrap())
             .unwrap();
-        let mut config = rustls::ClientConfig::builder()
+        let mut config = rustls::ClientConfig::builder_with_provider(palyra_pki::tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
         config.alpn_protocols = vec![alpn.into()];

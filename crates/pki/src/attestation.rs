@@ -144,9 +144,7 @@ impl TestProvider {
 impl QuoteProvider for TestProvider {
     fn quote(&self, nonce: [u8; 32], digests: [[u8; 32]; 3]) -> Result<HardwareQuote, KeyError> {
         let mut joined = [0; 96];
-        for (slot, digest) in joined.chunks_exact_mut(32).zip(digests) {
-            slot.copy_from_slice(&digest);
-        }
+        joined.copy_from_slice(digests.as_flattened());
         let mut quote = HardwareQuote {
             provider: self.name.clone(),
             nonce,

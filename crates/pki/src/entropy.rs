@@ -3,7 +3,7 @@
 //! Production passes the operating system's generator. A simulation passes a seeded one, and so gets the same keys and
 //! secrets in every run.
 
-use rand::{CryptoRng, RngCore};
+use opaque_ke::rand::{self, CryptoRng, RngCore};
 
 /// A source of cryptographic randomness that the caller owns.
 ///

@@ -13,7 +13,7 @@ use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _, UnparsedPublicKey,
 };
-use ecdsa::hazmat::SignPrimitive as _;
+use ecdsa::hazmat::sign_prehashed_rfc6979;
 use rcgen::{CertificateParams, DistinguishedName, PublicKeyData, SigningKey, SubjectPublicKeyInfo};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::cri_attributes::ParsedCriAttribute;
@@ -177,10 +177,11 @@ impl KeyPair {
         let failed = |_| KeyError::Generation;
         let number = self.pair.private_key().as_be_bytes().map_err(failed)?;
         let key = p256::SecretKey::from_slice(number.as_ref()).map_err(|_| KeyError::Generation)?;
-        let (signature, _) = key
-            .to_nonzero_scalar()
-            .try_sign_prehashed_rfc6979::<sha2::Sha256>(&sha256(message).into(), &[])
-            .map_err(|_| KeyError::Generation)?;
+        let (signature, _) = sign_prehashed_rfc6979::<p256::NistP256, sha2::Sha256>(
+            &key.to_nonzero_scalar(),
+            &sha256(message),
+            &[],
+        );
         Ok(signature.to_der().as_bytes().to_vec())
     }
 

@@ -19,7 +19,7 @@ use opaque_ke::{
     ClientRegistrationFinishParameters, CredentialFinalization, CredentialRequest, CredentialResponse,
     Identifiers, Ristretto255, ServerLogin, ServerLoginParameters, ServerRegistration, ServerSetup, TripleDh,
 };
-use sha2::Sha512;
+use sha2_for_opaque::Sha512;
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::Entropy;

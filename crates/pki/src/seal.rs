@@ -210,7 +210,7 @@ pub(crate) fn seal_under(
     let aad = additional_data(purpose, context);
     let ciphertext = Aes256GcmSiv::new(key.into())
         .encrypt(
-            Nonce::from_slice(&nonce),
+            &Nonce::from(nonce),
             Payload {
                 msg: secret,
                 aad: aad.as_bytes(),
@@ -233,11 +233,13 @@ pub(crate) fn open_under(
     if blob.len() < OVERHEAD || blob.len() > OVERHEAD + MAX_SECRET || blob[0] != FORM {
         return Err(SealError::Malformed);
     }
-    let (nonce, ciphertext) = blob[1..].split_at(NONCE);
+    let (nonce, ciphertext) = blob[1..]
+        .split_first_chunk::<NONCE>()
+        .ok_or(SealError::Malformed)?;
     let aad = additional_data(purpose, context);
     Aes256GcmSiv::new(key.into())
         .decrypt(
-            Nonce::from_slice(nonce),
+            &Nonce::from(*nonce),
             Payload {
                 msg: ciphertext,
                 aad: aad.as_bytes(),

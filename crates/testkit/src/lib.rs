@@ -7,6 +7,7 @@
 //! - [`pairing`] enrols a simulated node, [`session`] connects it, and [`worker`] lets it hold leases.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod built;
 mod cluster;
 mod metrics;
 pub mod pairing;

@@ -30,24 +30,21 @@ impl Programs {
     /// Finds the binaries in the directory `given`, else in `PALYRA_BIN`, else next to the current executable.
     pub fn find(given: Option<&Path>) -> Result<Programs> {
         let variable = std::env::var_os("PALYRA_BIN").filter(|dir| !dir.is_empty());
-        let dirs: Vec<PathBuf> = match given.map(Path::to_path_buf).or(variable.map(PathBuf::from)) {
-            Some(dir) => vec![dir],
+        let dir = match given.map(Path::to_path_buf).or(variable.map(PathBuf::from)) {
+            Some(dir) => dir,
             None => {
                 let own = std::env::current_exe().context("cannot find the current executable")?;
-                // A test executable is in `deps`, one directory below the binaries.
-                own.ancestors().skip(1).take(2).map(Path::to_path_buf).collect()
+                crate::built::programs_directory(&own).to_path_buf()
             }
         };
-        for dir in &dirs {
-            let (palyrad, palyra) = (dir.join("palyrad"), dir.join("palyra"));
-            if palyrad.is_file() && palyra.is_file() {
-                return Ok(Programs { palyrad, palyra });
-            }
+        let (palyrad, palyra) = (dir.join("palyrad"), dir.join("palyra"));
+        if !palyrad.is_file() || !palyra.is_file() {
+            bail!(
+                "palyrad and palyra are not in {}: run cargo build --workspace --bins, or set PALYRA_BIN",
+                dir.display()
+            );
         }
-        bail!(
-            "palyrad and palyra are not in {}: run cargo build --workspace --bins, or set PALYRA_BIN",
-            dirs[0].display()
-        )
+        Ok(Programs { palyrad, palyra })
     }
 }
 

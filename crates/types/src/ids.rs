@@ -196,8 +196,9 @@ impl Digest {
     #[inline]
     pub fn to_bytes(self) -> [u8; 32] {
         let mut bytes = [0; 32];
-        for (slot, word) in bytes.chunks_exact_mut(8).zip([self.a, self.b, self.c, self.d]) {
-            slot.copy_from_slice(&word.to_be_bytes());
+        let (slots, _) = bytes.as_chunks_mut();
+        for (slot, word) in slots.iter_mut().zip([self.a, self.b, self.c, self.d]) {
+            *slot = word.to_be_bytes();
         }
         bytes
     }

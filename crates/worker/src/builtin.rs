@@ -26,7 +26,6 @@ pub fn command(builtin: Builtin) -> Vec<Arg> {
 }
 
 /// The entry point of `palyra worker warden --builtin NAME`.
-#[must_use]
 pub fn main(name: &str) -> ExitCode {
     // The tool's children have the same uid, and must not reach the worker's executable through `/proc/PID/exe`.
     let _ = nix::sys::prctl::set_dumpable(false);

@@ -162,8 +162,9 @@ impl Task {
         let lease_id = self.offer.lease_id.clone();
         let offered = Instant::now();
         let finish = match self.accept().await {
-            Ok(()) => self.perform().await,
-            Err(end) => end,
+            Ok(None) => self.perform().await,
+            Ok(Some(refusal)) => Ok(self.finish(Err(refusal))),
+            Err(lost) => Err(lost),
         };
         let mut doubt = false;
         if let Ok(finish) = finish {
@@ -199,15 +200,15 @@ impl Task {
         });
     }
 
-    /// Accepts the lease and waits for the first renewal.
-    async fn accept(&mut self) -> Result<(), Result<wire::LeaseFinish, Lost>> {
+    /// Accepts the lease and waits for the first renewal. Returns the cause if this worker refuses the lease.
+    async fn accept(&mut self) -> Result<Option<Failure>, Lost> {
         if let Err(why) = self.fits() {
-            return Err(Ok(self.finish(Err(why))));
+            return Ok(Some(why));
         }
         // Write the record before creating any of the lease's resources.
         let (store, record) = (self.shared.store.clone(), self.record.clone());
         if let Err(error) = blocking(move || store.put(&record).map_err(|error| error.to_string())).await {
-            return Err(Ok(self.finish(Err(Failure::refused("disk", error)))));
+            return Ok(Some(Failure::refused("disk", error)));
         }
         let (lease_id, fence, request_id) = (self.offer.lease_id.clone(), self.offer.fence, new_ulid());
         let body = Body::Accept(wire::LeaseAccept {
@@ -223,11 +224,12 @@ impl Task {
                     code = answer.code,
                     "the control plane rejected the lease's acceptance"
                 );
-                return Err(Err(Lost));
+                return Err(Lost);
             }
-            _ => return Err(Err(Lost)),
+            _ => return Err(Lost),
         }
-        self.renewed().await.map_err(Err)
+        self.renewed().await?;
+        Ok(None)
     }
 
     /// Waits for a valid renewal, and requests one if there is none.

@@ -40,7 +40,6 @@ const SAY_WITHIN: Duration = Duration::from_millis(500);
 
 /// The entry point of `palyra worker warden`. Stdin is the supervisor's socket; stdout and stderr are passed to the
 /// tool. Call it before any thread is started.
-#[must_use]
 pub fn main(as_init: bool) -> ExitCode {
     let Ok(socket) = std::io::stdin().as_fd().try_clone_to_owned() else {
         return ExitCode::FAILURE;

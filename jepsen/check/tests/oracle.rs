@@ -12,7 +12,7 @@ use common::{Plan, brute_force, lie, named, truth, violated};
 use palyra_jepsen_check::wgl::Limits;
 use palyra_jepsen_check::{Context, History, Kind, registry};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use stateright::semantics::register::{Register, RegisterOp, RegisterRet};
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester};
@@ -24,18 +24,18 @@ fn histories() -> u64 {
 
 fn draw(seed: u64, versions: bool) -> History {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let plain = rng.gen_range(0..3) == 0;
+    let plain = rng.random_range(0..3) == 0;
     let plan = Plan {
-        ops: rng.gen_range(1..=8),
-        processes: rng.gen_range(1..=4),
-        keys: rng.gen_range(1..=2),
+        ops: rng.random_range(1..=8),
+        processes: rng.random_range(1..=4),
+        keys: rng.random_range(1..=2),
         cas: if plain { 0 } else { 20 },
         delete: if plain { 0 } else { 8 },
-        unknown: rng.gen_range(0..20),
+        unknown: rng.random_range(0..20),
         versions,
     };
     let mut history = truth(&mut rng, plan);
-    for _ in 0..rng.gen_range(0..3) {
+    for _ in 0..rng.random_range(0..3) {
         lie(&mut rng, &mut history);
     }
     history
@@ -120,7 +120,7 @@ fn linearizability_checker_agrees_with_the_stateright_crate() {
             versions: false,
         };
         let mut history = truth(&mut rng, plan);
-        for _ in 0..rng.gen_range(0..2) {
+        for _ in 0..rng.random_range(0..2) {
             lie(&mut rng, &mut history);
         }
         history.events.iter_mut().for_each(|event| event.rev = None);

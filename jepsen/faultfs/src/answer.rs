@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use fuser::{Errno as Code, FileAttr, FileType, Generation, INodeNo, ReplyEmpty, ReplyEntry, Request};
+use fuser::{Errno as Code, FileAttr, FileType, Generation, INodeNo, Mode, ReplyEmpty, ReplyEntry};
 use nix::errno::Errno;
 
 use crate::content::PAGE;
@@ -86,10 +86,10 @@ pub(crate) fn reply_empty(result: Result<(), Errno>, reply: ReplyEmpty) {
     }
 }
 
-pub(crate) fn owner(request: &Request, mode: u32, umask: u32) -> Owner {
+pub(crate) fn owner(creator: fuser::Owner, mode: Mode) -> Owner {
     Owner {
-        uid: request.uid(),
-        gid: request.gid(),
-        mode: mode & !umask,
+        uid: creator.uid,
+        gid: creator.gid,
+        mode: mode.bits().into(),
     }
 }

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use fuser::{
-    BsdFileFlags, Errno as Code, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo,
-    InitFlags, KernelConfig, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
-    WriteFlags,
+    Errno as Code, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
+    INodeNo, InitFlags, KernelConfig, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
+    SecurityContext, SetAttr, TimeOrNow, WriteFlags,
 };
 use nix::errno::Errno;
 
@@ -153,6 +153,8 @@ impl Filesystem for Driver {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         // Failure is harmless: an older kernel then only refuses shared file mappings.
         let _ = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
+        // The parts of one large write must arrive in order, as the history of edits records them.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         // The value is below the library's maximum, so this cannot fail.
         let _ = config.set_max_write(MAX_WRITE);
         Ok(())
@@ -174,20 +176,19 @@ impl Filesystem for Driver {
         &self,
         _request: &Request,
         node: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _accessed: Option<TimeOrNow>,
-        modified: Option<TimeOrNow>,
-        _changed: Option<SystemTime>,
+        changes: SetAttr,
         handle: Option<FileHandle>,
-        _created: Option<SystemTime>,
-        _checked: Option<SystemTime>,
-        _backed_up: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let SetAttr {
+            uid,
+            gid,
+            size,
+            mtime: modified,
+            ..
+        } = changes;
+        let mode = changes.mode.map(|mode| u32::from(mode.bits()));
         let act = move |core: &mut Core, outcome: Outcome| -> Result<FileAttr, Errno> {
             if let Some(handle) = handle {
                 core.opened(handle.0)?;
@@ -232,53 +233,73 @@ impl Filesystem for Driver {
 
     fn mknod(
         &self,
-        request: &Request,
+        _request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        file_type: FileType,
+        mode: Mode,
+        umask: Mode,
         _device: u32,
+        creator: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        if mode & libc::S_IFMT != libc::S_IFREG {
+        if file_type != FileType::RegularFile {
             return reply.error(Code::EPERM);
         }
-        let (at, owner) = (place(parent, name), owner(request, mode, umask));
+        let (at, owner) = (place(parent, name), owner(creator, mode & !umask));
         self.name_entry(name, reply, move |core| core.store.create(&at, New::File, owner));
     }
 
     fn mkdir(
         &self,
-        request: &Request,
+        _request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
+        creator: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let (at, owner) = (place(parent, name), owner(request, mode, umask));
+        let (at, owner) = (place(parent, name), owner(creator, mode & !umask));
         self.name_entry(name, reply, move |core| {
             core.store.create(&at, New::Folder, owner)
         });
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
-        let (at, owner) = (place(parent, name), owner(request, 0o777, 0));
+    fn symlink(
+        &self,
+        _request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        creator: Owner,
+        _contexts: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        let (at, owner) = (
+            place(parent, name),
+            owner(creator, Mode::from_bits_truncate(0o777)),
+        );
         let what = New::Link(target.as_os_str().to_owned());
         self.name_entry(name, reply, move |core| core.store.create(&at, what, owner));
     }
 
     fn create(
         &self,
-        request: &Request,
+        _request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        _flags: i32,
+        mode: Mode,
+        umask: Mode,
+        _flags: OpenFlags,
+        _kill_suid_gid: bool,
+        creator: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let (at, owner) = (place(parent, name), owner(request, mode, umask));
+        let (at, owner) = (place(parent, name), owner(creator, mode & !umask));
         let act = move |core: &mut Core| core.store.create(&at, New::File, owner);
         self.name(name, reply, act, |core, node, reply| {
             let made = node.and_then(|node| Ok((attributes(core, node)?, core.open(node)?)));
@@ -309,6 +330,7 @@ impl Filesystem for Driver {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        _whiteout_owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let (from, to) = (place(parent, name), place(new_parent, new_name));
@@ -332,7 +354,14 @@ impl Filesystem for Driver {
         });
     }
 
-    fn open(&self, _request: &Request, node: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        _request: &Request,
+        node: INodeNo,
+        _flags: OpenFlags,
+        _kill_suid_gid: bool,
+        reply: ReplyOpen,
+    ) {
         match self.handle.shared.core().open(node.0) {
             Ok(handle) => reply.opened(FileHandle(handle), open_flags()),
             Err(errno) => reply.error(code(errno)),
@@ -447,13 +476,13 @@ impl Filesystem for Driver {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         self.bytes(Operation::Write, node, move |core, outcome| {
             let done = permitted(outcome)
                 .and_then(|()| core.opened(handle.0).map(|open| open.node))
-                .and_then(|node| allocate(core, node, offset, length, mode));
+                .and_then(|node| allocate(core, node, offset, length, mode.bits()));
             core.counters.writes += u64::from(done.is_ok());
             reply_empty(core.counted(done), reply);
         });

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use nix::errno::Errno;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// The kinds of file system request that a fault can affect.
@@ -134,7 +134,7 @@ impl Fault {
                 .suffix
                 .as_ref()
                 .is_none_or(|end| name.ends_with(end.as_bytes()))
-            && (self.one_in == 1 || chance.gen_ratio(1, self.one_in))
+            && (self.one_in == 1 || chance.random_ratio(1, self.one_in))
     }
 }
 
@@ -255,7 +255,7 @@ impl Faults {
                             Effect::Lie => Outcome::Lie,
                             Effect::Halt(after) if active.hits <= after => Outcome::Pass,
                             Effect::Halt(_) => Outcome::Fail(HALTED),
-                            Effect::Flip => Outcome::Flip(chance.r#gen()),
+                            Effect::Flip => Outcome::Flip(chance.random()),
                             _ => Outcome::Fail(Errno::EIO),
                         };
                     }

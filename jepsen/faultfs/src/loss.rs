@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::content::pieces;
 use crate::image::{Edit, Rename};
@@ -138,7 +138,7 @@ impl Store {
             Unit::Name(_) if !kept => lost.names += 1,
             Unit::Bytes { node, offset, bytes } => {
                 let whole = bytes.len();
-                let there = torn.map_or(whole, |chance| chance.gen_range(0..whole));
+                let there = torn.map_or(whole, |chance| chance.random_range(0..whole));
                 lost.kept_edits += 1;
                 lost.torn += (whole - there) as u64;
                 if let Some(content) = self.durable.content_mut(*node)
@@ -167,7 +167,7 @@ fn choose(units: &[Unit], loss: &PowerLoss, chance: &mut SmallRng) -> Vec<bool> 
     match loss.keep {
         Keep::Nothing => vec![false; units.len()],
         Keep::Prefix | Keep::Torn => {
-            let bound = chance.gen_range(0..=units.len());
+            let bound = chance.random_range(0..=units.len());
             (0..units.len()).map(|place| place < bound).collect()
         }
         Keep::PerFile => {
@@ -181,7 +181,7 @@ fn choose(units: &[Unit], loss: &PowerLoss, chance: &mut SmallRng) -> Vec<bool> 
                 let owner = owner(unit, strict);
                 let left = left
                     .entry(owner)
-                    .or_insert_with(|| chance.gen_range(0..=lengths[&owner]));
+                    .or_insert_with(|| chance.random_range(0..=lengths[&owner]));
                 *left = left.checked_sub(1)?;
                 Some(())
             };
@@ -189,7 +189,7 @@ fn choose(units: &[Unit], loss: &PowerLoss, chance: &mut SmallRng) -> Vec<bool> 
             in_order(units, wanted, strict)
         }
         Keep::Scatter => {
-            let coins = (0..units.len()).map(|_| chance.gen_bool(0.5)).collect();
+            let coins = (0..units.len()).map(|_| chance.random_bool(0.5)).collect();
             in_order(units, coins, strict)
         }
     }

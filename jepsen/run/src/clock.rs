@@ -11,6 +11,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
+use palyra_testkit::built::{CLOCK_LIBRARY, clock_library};
 
 use crate::chance::Chance;
 use crate::cluster::Launch;
@@ -23,22 +24,16 @@ mod page;
 pub use page::Setting;
 use page::{SEEN_AT, SETTING_AT, VARIABLE};
 
-/// File name of the clock library.
-pub const LIBRARY: &str = "libjepsen_skew.so";
 /// Maximum offset between the replicas' boot clocks.
 const BOOTS_APART: Duration = Duration::from_secs(30 * 24 * 3_600);
 
-/// Finds the clock library next to this program or in cargo's `deps` directory.
+/// Finds the clock library that was built with this program.
 ///
 /// # Errors
 /// When the library is missing or cannot be preloaded.
 pub fn library() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("where is this program?")?;
-    let folders = own.ancestors().skip(1).take(2);
-    let places = folders.flat_map(|folder| [folder.join(LIBRARY), folder.join("deps").join(LIBRARY)]);
-    let found = places.into_iter().find(|path| path.is_file());
-    let found = found.with_context(|| {
-        format!("{LIBRARY} is not next to jepsen; in a checkout, run: cargo build --workspace --bins")
+    let found = clock_library().with_context(|| {
+        format!("{CLOCK_LIBRARY} is not next to jepsen; in a checkout, run: cargo build --workspace --bins")
     })?;
     shifts(&found).with_context(|| format!("{} moves no clock", found.display()))?;
     Ok(found)
@@ -172,9 +167,8 @@ impl Wall {
         let file = std::fs::File::open(&self.path);
         let read = file.and_then(|file| file.read_exact_at(&mut words, SEEN_AT as u64));
         read.with_context(|| format!("cannot read {}", self.path.display()))?;
-        let mut values = words
-            .chunks_exact(8)
-            .map(|word| i64::from_ne_bytes(word.try_into().unwrap_or_default()));
+        let (words, _) = words.as_chunks();
+        let mut values = words.iter().copied().map(i64::from_ne_bytes);
         let mut next = || values.next().unwrap_or_default();
         Ok(Seen {
             reads: next().cast_unsigned(),
@@ -237,7 +231,7 @@ impl Clocks {
     /// When it was started without the library.
     pub fn wall(&self, id: u64) -> Result<Wall> {
         let wall = self.walls().get(&id).cloned();
-        wall.with_context(|| format!("r{id} was started without {LIBRARY}"))
+        wall.with_context(|| format!("r{id} was started without {CLOCK_LIBRARY}"))
     }
 
     /// Resets all wall clocks to the true time.

@@ -6,6 +6,10 @@
 #[path = "../src/page.rs"]
 mod page;
 
+#[allow(unreachable_pub)]
+#[path = "../../../crates/testkit/src/built.rs"]
+mod built;
+
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::FileExt;
@@ -21,11 +25,7 @@ const HOUR: i64 = 3_600_000_000_000;
 const SLACK: i64 = HOUR / 4;
 
 fn library() -> PathBuf {
-    let here = std::env::current_exe().unwrap();
-    let folders = [here.parent().unwrap(), here.parent().unwrap().parent().unwrap()];
-    let found = folders.map(|folder| folder.join("libjepsen_skew.so"));
-    let mut found = found.into_iter().filter(|path| path.exists());
-    found.next().expect("cargo has built the library for its tests")
+    built::clock_library().expect("cargo has built the library for its tests")
 }
 
 fn nanoseconds(time: SystemTime) -> i64 {

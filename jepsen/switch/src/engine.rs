@@ -11,7 +11,7 @@ use std::ops::{Add, AddAssign};
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::frame::{self, Mac};
 use crate::rule::{Damage, Rule};
@@ -235,7 +235,7 @@ impl Engine {
     }
 
     fn draw(&mut self, percent: f64) -> bool {
-        percent > 0.0 && self.chance.gen_range(0.0..100.0) < percent
+        percent > 0.0 && self.chance.random_range(0.0..100.0) < percent
     }
 
     fn pass(&mut self, now: u64, from: Port, to: Port, frame: &[u8]) {
@@ -277,7 +277,7 @@ impl Engine {
     fn damage(&mut self, from: Port, to: Port, bytes: &mut [u8]) {
         let rule = self.links[from][to].rule;
         if self.draw(rule.corrupt) {
-            let draw = self.chance.r#gen();
+            let draw = self.chance.random();
             let damaged = match rule.damage {
                 Damage::Visible => frame::damage(bytes, draw),
                 Damage::Sealed => frame::damage_sealed(bytes, draw),
@@ -292,7 +292,7 @@ impl Engine {
         let jitter = nanoseconds(rule.jitter);
         let travels = nanoseconds(rule.delay)
             + if jitter > 0 {
-                self.chance.gen_range(0..=jitter)
+                self.chance.random_range(0..=jitter)
             } else {
                 0
             };

@@ -21,7 +21,8 @@ type Socket = BufReader<TcpStream>;
 
 /// Starts both servers for the rest of the process, and returns the ClientHello that opens a tunnel.
 pub(super) fn start_servers() -> Result<Vec<u8>> {
-    let config = rustls::ClientConfig::builder()
+    let config = rustls::ClientConfig::builder_with_provider(palyra_pki::tls::provider())
+        .with_safe_default_protocol_versions()?
         .with_root_certificates(rustls::RootCertStore::empty())
         .with_no_client_auth();
     let mut hello = Vec::new();

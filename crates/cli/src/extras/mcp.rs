@@ -71,7 +71,9 @@ fn read_lines() -> mpsc::Receiver<Option<Vec<u8>>> {
         let (mut input, mut line) = (std::io::stdin().lock(), Vec::new());
         while let Ok(size @ 1..) = (&mut input).take(LINE_MAX).read_until(b'\n', &mut line) {
             let fits = (size as u64) < LINE_MAX || line.ends_with(b"\n");
-            let line = Some(std::mem::take(&mut line)).filter(|_| fits);
+            // Empty the buffer even if the line is too long.
+            let read = std::mem::take(&mut line);
+            let line = fits.then_some(read);
             if (!fits && input.skip_until(b'\n').is_err()) || sender.blocking_send(line).is_err() {
                 break;
             }

@@ -146,12 +146,10 @@ impl Control {
 
     pub(crate) fn copies_here(&self, ask: &AskCopies) -> Copies {
         let store = self.blob_store();
-        let has = |digest: &[u8]| match (&store, digest.try_into()) {
-            (Some(store), Ok(digest)) => store.has(digest),
-            _ => false,
-        };
+        let (digests, _) = ask.digests.as_chunks();
+        let has = |digest: &[u8; 32]| store.as_ref().is_some_and(|store| store.has(digest));
         Copies {
-            has: ask.digests.chunks_exact(32).map(has).collect(),
+            has: digests.iter().map(has).collect(),
             report: self.blob_report(),
         }
     }

@@ -104,9 +104,9 @@ impl Options {
 
     pub(crate) fn parse(arguments: &[String]) -> Options {
         let mut options = Options::default();
-        for pair in arguments.chunks_exact(2) {
-            let value = &pair[1];
-            match pair[0].as_str() {
+        let (pairs, _) = arguments.as_chunks();
+        for [flag, value] in pairs {
+            match flag.as_str() {
                 "--capabilities" => options.capabilities.push(value.into()),
                 "--label" => {
                     let (key, value) = value.split_once('=').unwrap_or((value, ""));

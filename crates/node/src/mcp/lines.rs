@@ -30,9 +30,11 @@ impl Line {
 
     /// Parses the line. `None` if it is not JSON, or was cut.
     pub(super) fn json(&self) -> Option<Value> {
+        if self.outline.is_some() {
+            return None;
+        }
         let bytes = self.bytes.strip_prefix("\u{feff}".as_bytes());
-        let bytes = Some(bytes.unwrap_or(&self.bytes)).filter(|_| self.outline.is_none())?;
-        palyra_host::json::parse(bytes).ok()
+        palyra_host::json::parse(bytes.unwrap_or(&self.bytes)).ok()
     }
 
     /// The id of the request that this line answers. This also works for a line that is too long or too deep to parse.

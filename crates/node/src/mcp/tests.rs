@@ -201,7 +201,7 @@ async fn cut_line_keeps_bounded_memory_and_still_names_its_request() {
         };
         let text = format!("{}\n{message}\r\n", random.text(&pieces[..7], 30));
         let (limit, mut found) = (1 + random.below(150), Vec::new());
-        let (pipe, mut writer) = tokio::io::simplex(1 + random.below(64));
+        let (pipe, mut writer) = tokio::io::duplex(1 + random.below(64));
         let write = async {
             tokio::io::AsyncWriteExt::write_all(&mut writer, text.as_bytes())
                 .await
@@ -211,7 +211,7 @@ async fn cut_line_keeps_bounded_memory_and_still_names_its_request() {
         tokio::join!(write, lines::read(pipe, limit, |line| found.push(line)));
         assert!(found.len() == 2 && found.iter().all(|line| line.bytes.len() <= limit));
         let line = found.pop().unwrap();
-        assert_eq!(line.json(), Some(message).filter(|_| line.length <= limit));
+        assert_eq!(line.json(), (line.length <= limit).then_some(message));
         assert_eq!(line.answers(), Some(id), "{text}");
     }
 }

@@ -55,8 +55,10 @@ pub(super) fn encode(message: &Value) -> String {
 pub(super) fn decode(content: &str) -> Option<(Value, Map<String, Value>)> {
     let bytes = BASE64_STANDARD.decode(content.strip_prefix(PREFIX)?).ok()?;
     // Limit the number of JSON values, because the request's memory estimate counted this content as one string.
-    let is_modest = crate::request::values_in(&bytes) <= 16 + bytes.len() / 8;
-    let carried: Value = serde_json::from_slice(Some(&bytes).filter(|_| is_modest)?).ok()?;
+    if crate::request::values_in(&bytes) > 16 + bytes.len() / 8 {
+        return None;
+    }
+    let carried: Value = serde_json::from_slice(&bytes).ok()?;
     Some((carried["message"].clone(), carried["calls"].as_object()?.clone()))
 }
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use bincode::Options;
+use bincode::config::Config;
 use sha2::{Digest, Sha256};
 
 const MAGIC: &[u8; 8] = b"PALYPEER";
@@ -19,10 +19,8 @@ const LIMIT: u64 = 1024 * 1024;
 /// Length of the header: magic number, schema version and digest.
 const HEADER: usize = 8 + 2 + 32;
 
-fn options() -> impl Options {
-    bincode::DefaultOptions::new()
-        .with_limit(LIMIT)
-        .with_fixint_encoding()
+fn encoding() -> impl Config {
+    bincode::config::legacy().with_limit::<{ LIMIT as usize }>()
 }
 
 /// Reads the cached addresses. Returns `None` if the file is missing or invalid.
@@ -36,7 +34,7 @@ pub(super) fn load(file: &Path) -> Option<BTreeMap<u64, String>> {
 
 /// Replaces the file.
 pub(super) fn store(file: &Path, entries: &BTreeMap<u64, String>) -> io::Result<()> {
-    let payload = options().serialize(entries).map_err(io::Error::other)?;
+    let payload = bincode::serde::encode_to_vec(entries, encoding()).map_err(io::Error::other)?;
     let mut bytes = Vec::with_capacity(HEADER + payload.len());
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&SCHEMA.to_le_bytes());
@@ -53,7 +51,8 @@ fn decode(bytes: &[u8]) -> Option<BTreeMap<u64, String>> {
     if !ours || header[10..] != Sha256::digest(payload)[..] {
         return None;
     }
-    options().deserialize(payload).ok()
+    let (entries, length) = bincode::serde::decode_from_slice(payload, encoding()).ok()?;
+    (length == payload.len()).then_some(entries)
 }
 
 #[cfg(test)]

@@ -178,7 +178,6 @@ pub(crate) struct JoinArgs {
 }
 
 /// Parses the command line, runs the command, and returns the exit code.
-#[must_use]
 pub fn main() -> ExitCode {
     forbid_core_dumps();
     let command = Command::parse();

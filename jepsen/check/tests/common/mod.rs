@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use palyra_jepsen_check::history::Answer;
 use palyra_jepsen_check::{Check, History, Kind, Op, Outcome, Recorder};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 
@@ -76,12 +76,12 @@ pub(crate) fn truth(rng: &mut SmallRng, plan: Plan) -> History {
     let mut ghosts: Vec<(&str, Value)> = Vec::new();
     let (mut started, mut time, mut values) = (0, 0, 0u64);
     while started < plan.ops || flights.iter().any(Option::is_some) {
-        time += rng.gen_range(0..3);
-        if !ghosts.is_empty() && rng.gen_range(0..6) == 0 {
-            let (f, call) = ghosts.swap_remove(rng.gen_range(0..ghosts.len()));
+        time += rng.random_range(0..3);
+        if !ghosts.is_empty() && rng.random_range(0..6) == 0 {
+            let (f, call) = ghosts.swap_remove(rng.random_range(0..ghosts.len()));
             world.apply(f, &call, plan.versions);
         }
-        let at = rng.gen_range(0..plan.processes);
+        let at = rng.random_range(0..plan.processes);
         let Some(flight) = &mut flights[at] else {
             if started < plan.ops {
                 started += 1;
@@ -98,7 +98,7 @@ pub(crate) fn truth(rng: &mut SmallRng, plan: Plan) -> History {
             continue;
         };
         if flight.answer.is_none() {
-            let fate = rng.gen_range(0..100);
+            let fate = rng.random_range(0..100);
             if fate < plan.unknown {
                 let answer = Answer {
                     value: flight.call.clone(),
@@ -136,15 +136,15 @@ pub(crate) fn truth(rng: &mut SmallRng, plan: Plan) -> History {
 }
 
 fn draw(rng: &mut SmallRng, plan: Plan, values: &mut u64) -> (&'static str, Value) {
-    let key = format!("k{}", rng.gen_range(0..plan.keys));
-    let kind = rng.gen_range(0..100);
+    let key = format!("k{}", rng.random_range(0..plan.keys));
+    let kind = rng.random_range(0..100);
     let mut next = || {
         *values += 1;
         *values
     };
     if kind < plan.cas {
         let value = next();
-        let from = rng.gen_range(0..=value);
+        let from = rng.random_range(0..=value);
         let from = if from == 0 { Value::Null } else { json!(from) };
         ("cas", json!({"key": key, "from": from, "value": value}))
     } else if kind < plan.cas + plan.delete {
@@ -164,16 +164,16 @@ pub(crate) fn lie(rng: &mut SmallRng, history: &mut History) {
     if told.is_empty() {
         return;
     }
-    let at = told[rng.gen_range(0..told.len())];
+    let at = told[rng.random_range(0..told.len())];
     let event = &mut history.events[at];
     let versioned = event.value.get("version").is_some();
-    if event.f == "read" && (!versioned || rng.r#gen()) {
-        event.value["value"] = match rng.gen_range(0..6) {
+    if event.f == "read" && (!versioned || rng.random()) {
+        event.value["value"] = match rng.random_range(0..6) {
             0 => Value::Null,
             other => json!(other),
         };
     } else if versioned {
-        event.value["version"] = json!(rng.gen_range(0..5));
+        event.value["version"] = json!(rng.random_range(0..5));
     } else {
         event.kind = Kind::Fail;
     }

@@ -168,17 +168,13 @@ fn build(words: &[&str]) -> Result<PathBuf> {
             ))
         })
         .collect();
-    // Cargo leaves a test program in `deps`, with a hash in its name.
-    let Some(folder) = built
-        .first()
-        .and_then(|(_, path)| path.ancestors().skip(1).find(|up| !up.ends_with("deps")))
-    else {
+    let Some((_, first)) = built.first() else {
         bail!(
             "cargo build --workspace --profile optimised {} made no program",
             words.join(" ")
         );
     };
-    let planted = folder.join("planted");
+    let planted = palyra_testkit::built::programs_directory(first).join("planted");
     std::fs::create_dir_all(&planted).with_context(|| format!("cannot make {}", planted.display()))?;
     for (name, path) in &built {
         // Replace by rename, because a running program cannot be overwritten.

@@ -250,7 +250,7 @@ impl Pairing {
     fn may_spend(&self, count: u64) -> bool {
         let more = |spent: u64| (spent + count <= SPENT_MAX).then_some(spent + count);
         self.spent
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, more)
             .is_ok()
     }
 

@@ -74,7 +74,7 @@ impl Control {
                 ..PageInfo::default()
             }),
             read: Some(read),
-            usage: Some(usage).filter(|_| self.teams().is_none()),
+            usage: self.teams().is_none().then_some(usage),
         })
     }
 
