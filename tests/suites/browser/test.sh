@@ -10,15 +10,15 @@ set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
 case ${1:-} in "" | bench) ;; *) echo "usage: ./tests/suites/browser/test.sh [bench]" >&2; exit 2 ;; esac
 chromium=/usr/lib/chromium/chromium
-clients=${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools/playwright-1.66.1-puppeteer-24.43.1
+clients=${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools/playwright-1.66.1-puppeteer-26.3.0
 for program in $chromium node npm pgrep; do
     command -v "$program" >/dev/null || { echo "skipped: browser: there is no $program"; exit 0; }
 done
-[ "$(node -p 'parseInt(process.versions.node)')" -ge 20 ] || { echo "skipped: browser: Playwright needs Node 20"; exit 0; }
+[ "$(node -p 'parseInt(process.versions.node)')" -ge 26 ] || { echo "skipped: browser: it needs Node.js 26"; exit 0; }
 # This comes before lib.sh, whose namespace has no route to a registry.
 if [ ! -e "$clients/installed" ]; then
     echo "Installing playwright-core and puppeteer-core into $clients" >&2
-    npm install --silent --ignore-scripts --no-audit --prefix "$clients" playwright-core@1.66.1 puppeteer-core@24.43.1 ||
+    npm install --silent --ignore-scripts --no-audit --prefix "$clients" playwright-core@1.66.1 puppeteer-core@26.3.0 ||
         { echo "skipped: browser: npm could not install Playwright and Puppeteer"; exit 0; }
     touch "$clients/installed"
 fi

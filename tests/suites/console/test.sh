@@ -12,11 +12,11 @@ need_browser
 
 say "Installing what is missing of axe-core, oidc-provider and nginx below ${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools."
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools
-export PALYRA_AXE=$tools/axe/node_modules/axe-core/axe.min.js
+export PALYRA_AXE=$tools/axe-4.14.2/node_modules/axe-core/axe.min.js
 # Without its tool, a test says that it was skipped.
-[ -e "$PALYRA_AXE" ] || npm install --silent --ignore-scripts --no-audit --prefix "$tools/axe" axe-core@4.14.1 || true
-export PALYRA_OIDC_PROVIDER=$tools/oidc/node_modules/oidc-provider/lib/index.js
-[ -e "$PALYRA_OIDC_PROVIDER" ] || npm install --silent --ignore-scripts --no-audit --prefix "$tools/oidc" oidc-provider@8.8.1 || true
+[ -e "$PALYRA_AXE" ] || npm install --silent --ignore-scripts --no-audit --prefix "$tools/axe-4.14.2" axe-core@4.14.2 || true
+export PALYRA_OIDC_PROVIDER=$tools/oidc-9.17.0/node_modules/oidc-provider/lib/index.js
+[ -e "$PALYRA_OIDC_PROVIDER" ] || npm install --silent --ignore-scripts --no-audit --prefix "$tools/oidc-9.17.0" oidc-provider@9.17.0 || true
 export PATH=$PATH:/usr/sbin:$tools/nginx/usr/sbin
 if command -v apt-get >/dev/null; then
     hash dnsmasq openssl ip 2>/dev/null || install_packages --no-install-recommends dnsmasq-base openssl iproute2 || true

@@ -10,7 +10,7 @@ skip() { echo "skipped: discord: $*"; exit 0; }
 command -v openssl >/dev/null || skip "there is no openssl"
 scripts=$PWD/tests/suites/discord
 venv=${XDG_CACHE_HOME:-$HOME/.cache}/palyra/discord-tools
-client=${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools/discord.js-14.28.1
+client=${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools/discord.js-14.29.0
 if ! cmp -s "$scripts/requirements.txt" "$venv/installed"; then
     echo "Installing aiohttp and jsonschema into $venv" >&2
     { python3 -m venv --clear "$venv" && "$venv/bin/pip" install -q -r "$scripts/requirements.txt"; } ||
@@ -19,7 +19,7 @@ if ! cmp -s "$scripts/requirements.txt" "$venv/installed"; then
 fi
 if [ ! -e "$client/installed" ] && command -v npm >/dev/null; then
     echo "Installing discord.js into $client" >&2
-    if npm install --silent --ignore-scripts --no-audit --prefix "$client" discord.js@14.28.1; then touch "$client/installed"; fi
+    if npm install --silent --ignore-scripts --no-audit --prefix "$client" discord.js@14.29.0; then touch "$client/installed"; fi
 fi
 unset NODE_PATH SSL_CERT_DIR STATE_DIRECTORY PALYRA_TOKEN PALYRA_CACERT PALYRA_CONTEXT PALYRA_ENDPOINTS PALYRA_OUTPUT
 if [ -e "$client/installed" ]; then export NODE_PATH=$client/node_modules; else echo "skipped: discord.js: npm could not install it"; fi

@@ -21,9 +21,8 @@ install_tools() {
     wanted=$(cat tests/suites/mcp/requirements.txt; echo "${packages[*]}")
     PATH=$tools/node/bin:$PATH
     [ "$wanted" != "$(cat "$tools/installed")" ] || return 0
-    # The conformance suite needs Node 22.
-    node -e 'process.exit(+(parseInt(process.versions.node) < 22))' ||
-        timeout 600 micromamba create -q -y -p "$tools/node" -c conda-forge nodejs=22 || return
+    node -e 'process.exit(+(parseInt(process.versions.node) < 26))' ||
+        timeout 600 micromamba create -q -y -p "$tools/node" -c conda-forge nodejs=26 || return
     hash -r
     python3 -m venv --clear "$tools/python" && timeout 600 "$tools/python/bin/pip" install -q -r tests/suites/mcp/requirements.txt &&
         timeout 600 npm install --silent --ignore-scripts --no-audit --prefix "$tools" "${packages[@]}" &&

@@ -9,7 +9,7 @@ guide=$PWD/docs/guides/mcp-servers.md
 for program in /usr/bin/chromium node npm pgrep; do
     command -v "$program" >/dev/null || { echo "skipped: mcpnode: there is no $program"; exit 0; }
 done
-[ "$(node -p 'parseInt(process.versions.node)')" -ge 20 ] || { echo "skipped: mcpnode: the servers need Node 20"; exit 0; }
+[ "$(node -p 'parseInt(process.versions.node)')" -ge 26 ] || { echo "skipped: mcpnode: it needs Node.js 26"; exit 0; }
 # The guide pins the versions.
 mapfile -t packages < <(sed -n 's|^npm install --prefix /opt/mcp ||p' "$guide")
 servers=${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools/mcp-filesystem-${packages[0]##*@}-playwright-${packages[1]##*@}
