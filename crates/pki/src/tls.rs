@@ -6,14 +6,15 @@
 //! peer's identity comes from its URI name, never from a DNS name or address; only
 //! [`client_unverified_for_pin_pairing`] accepts an unverified server.
 
+mod provider;
+
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption};
-use rustls::crypto::aws_lc_rs::{self, kx_group};
-use rustls::crypto::{CryptoProvider, verify_tls13_signature};
+use rustls::crypto::{aws_lc_rs, verify_tls13_signature};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -25,6 +26,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 
+pub use self::provider::provider;
 use crate::chain::{ChainError, Usage, verify_chain, verify_pinned};
 use crate::{KeyPair, PeerIdentity, Role, SpiffeId, TrustBundle, sha256};
 
@@ -49,24 +51,6 @@ pub const ALPN_REPLICA: &str = "palyra-replica/";
 
 /// The text of the [`ChainError::Other`] with which a pairing client rejects a certificate that no cluster issued.
 pub const NOT_A_REPLICA: &str = "the certificate is not a replica's: a proxy or load balancer ends the TLS";
-
-/// Returns the shared aws-lc-rs crypto provider. It is not installed as the process-wide default.
-pub fn provider() -> Arc<CryptoProvider> {
-    static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
-    Arc::clone(PROVIDER.get_or_init(|| {
-        // The library puts the post-quantum group first, whose key share does not fit into QUIC's first packet.
-        let kx_groups = vec![
-            kx_group::X25519,
-            kx_group::SECP256R1,
-            kx_group::SECP384R1,
-            kx_group::X25519MLKEM768,
-        ];
-        Arc::new(CryptoProvider {
-            kx_groups,
-            ..aws_lc_rs::default_provider()
-        })
-    }))
-}
 
 /// The time source for TLS handshakes, in Unix milliseconds.
 #[derive(Clone)]
