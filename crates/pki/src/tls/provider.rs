@@ -2,8 +2,9 @@
 
 use std::sync::{Arc, OnceLock};
 
-use rustls::crypto::CryptoProvider;
+use rustls::client::{KeyShareSelection, KeyShareSelector};
 use rustls::crypto::aws_lc_rs::{self, kx_group};
+use rustls::crypto::{CryptoProvider, SupportedKxGroup};
 
 /// Returns the shared aws-lc-rs crypto provider. It is not installed as the process-wide default.
 pub fn provider() -> Arc<CryptoProvider> {
@@ -21,4 +22,18 @@ pub fn provider() -> Arc<CryptoProvider> {
             ..aws_lc_rs::default_provider()
         })
     }))
+}
+
+/// Sends one key share, for the most preferred group. By default a client adds a post-quantum share in any case.
+#[derive(Debug)]
+pub(super) struct OneKeyShare;
+
+impl KeyShareSelector for OneKeyShare {
+    fn select_key_shares(
+        &self,
+        hint: Option<usize>,
+        _supported: &[&'static dyn SupportedKxGroup],
+    ) -> KeyShareSelection {
+        KeyShareSelection::new().with(hint.unwrap_or(0))
+    }
 }
