@@ -6,15 +6,13 @@
 //! peer's identity comes from its URI name, never from a DNS name or address; only
 //! [`client_unverified_for_pin_pairing`] accepts an unverified server.
 
-mod provider;
-
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption};
-use rustls::crypto::{aws_lc_rs, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls13_signature};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -26,7 +24,6 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 
-pub use self::provider::provider;
 use crate::chain::{ChainError, Usage, verify_chain, verify_pinned};
 use crate::{KeyPair, PeerIdentity, Role, SpiffeId, TrustBundle, sha256};
 
@@ -51,6 +48,12 @@ pub const ALPN_REPLICA: &str = "palyra-replica/";
 
 /// The text of the [`ChainError::Other`] with which a pairing client rejects a certificate that no cluster issued.
 pub const NOT_A_REPLICA: &str = "the certificate is not a replica's: a proxy or load balancer ends the TLS";
+
+/// Returns the shared aws-lc-rs crypto provider. It is not installed as the process-wide default.
+pub fn provider() -> Arc<CryptoProvider> {
+    static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
+    Arc::clone(PROVIDER.get_or_init(|| Arc::new(aws_lc_rs::default_provider())))
+}
 
 /// The time source for TLS handshakes, in Unix milliseconds.
 #[derive(Clone)]
@@ -382,7 +385,6 @@ fn client(
         Some(identity) => builder.with_client_cert_resolver(identity),
         None => builder.with_no_client_auth(),
     };
-    config.kx_selector = &provider::OneKeyShare;
     config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;

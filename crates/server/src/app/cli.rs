@@ -182,7 +182,7 @@ pub fn main() -> ExitCode {
     forbid_core_dumps();
     let command = Command::parse();
     // Make libraries that use the default rustls provider use the same one as the rest of the process.
-    let _ = rustls::crypto::CryptoProvider::clone(&palyra_pki::tls::provider()).install_default();
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let done = match command.verb {
         Verb::Run(args) => run(args),
         Verb::Join(args) => with_runtime(|| join::join(args)),
