@@ -6,13 +6,15 @@
 //! peer's identity comes from its URI name, never from a DNS name or address; only
 //! [`client_unverified_for_pin_pairing`] accepts an unverified server.
 
+mod provider;
+
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption};
-use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls13_signature};
+use rustls::crypto::{aws_lc_rs, verify_tls13_signature};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -24,6 +26,8 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 
+use self::provider::cluster_client_provider;
+pub use self::provider::provider;
 use crate::chain::{ChainError, Usage, verify_chain, verify_pinned};
 use crate::{KeyPair, PeerIdentity, Role, SpiffeId, TrustBundle, sha256};
 
@@ -48,12 +52,6 @@ pub const ALPN_REPLICA: &str = "palyra-replica/";
 
 /// The text of the [`ChainError::Other`] with which a pairing client rejects a certificate that no cluster issued.
 pub const NOT_A_REPLICA: &str = "the certificate is not a replica's: a proxy or load balancer ends the TLS";
-
-/// Returns the shared aws-lc-rs crypto provider. It is not installed as the process-wide default.
-pub fn provider() -> Arc<CryptoProvider> {
-    static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
-    Arc::clone(PROVIDER.get_or_init(|| Arc::new(aws_lc_rs::default_provider())))
-}
 
 /// The time source for TLS handshakes, in Unix milliseconds.
 #[derive(Clone)]
@@ -376,7 +374,7 @@ fn client(
     clock: &Clock,
     alpn: &[&[u8]],
 ) -> Result<Arc<ClientConfig>, ChainError> {
-    let builder = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
+    let builder = ClientConfig::builder_with_details(cluster_client_provider(), Arc::new(clock.clone()))
         .with_protocol_versions(&[&TLS13])
         .map_err(refused)?
         .dangerous()

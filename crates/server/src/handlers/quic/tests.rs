@@ -346,8 +346,7 @@ async fn quic_client_must_validate_its_address_when_the_listener_is_busy() {
     .await;
     let (_endpoint, connection) = fixture.connect().await;
     assert_eq!(health(&connection).await, "");
-    // A ClientHello with a post-quantum key share takes two packets, and each can get a retry.
-    assert_ne!(fixture.meter.retries.load(Ordering::Relaxed), 0);
+    assert_eq!(fixture.meter.retries.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
