@@ -19,7 +19,9 @@ base_rollout() { echo "base-r$(palyra deployment describe base | awk '$1 == "rev
 undoes_itself() {
     fails 7 "$2" palyra deployment wait base
     says '1 failed, 3 pending' palyra rollout get "$(base_rollout)"
-    says '4 working' palyra deployment rollback base --yes
+    says '4 of 4 current' palyra deployment rollback base --yes
+    # By now the machine of the first wave may have used its 64 reports in a row, and then gets one a minute.
+    await 180 "the health after the rollback" says '4 working' palyra deployment describe base
     lacks "$1" palyra node ls -l bundle.base -o json
 }
 uses_time_server() { await 90 "the time server on $1" says "$2" on "$1" 'chronyc -n sources'; }
