@@ -1,7 +1,5 @@
 // Fetches https://api.example/ through the proxy at $PORT, trusting $CA.
-const ca = require("fs").readFileSync(process.env.CA);
-require("http")
-  .request({ host: "127.0.0.1", port: process.env.PORT, method: "CONNECT", path: "api.example:443" })
-  .on("connect", (_, socket) =>
-    require("https").get({ host: "api.example", socket, ca, agent: false }, (body) => body.pipe(process.stdout)))
-  .end();
+const https = require("node:https");
+const ca = require("node:fs").readFileSync(process.env.CA);
+const agent = new https.Agent({ ca, proxyEnv: { HTTPS_PROXY: `http://127.0.0.1:${process.env.PORT}` } });
+https.get("https://api.example/", { agent }, (body) => body.pipe(process.stdout));
