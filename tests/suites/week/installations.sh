@@ -100,5 +100,7 @@ released_agent() {
     says 'as the user palyra-node' lab enrol old --manage till
     says "$device" device_of old
     says '1 of 1 succeeded' palyra node invoke -l age=old service.restart --set unit=till
+    # Later parts act on all machines, and this one trusts no key for bundles.
+    says '' palyra device remove old --revoke --reason tested
     echo "one install line converted an agent of release 0.3, with its identity and labels"
 }
