@@ -325,6 +325,11 @@ pub(crate) async fn show(label: &str) -> Option<Properties> {
     read(&Request::Show(label.to_owned())).await.ok()
 }
 
+/// Asks the runner for the systemd properties of the unit with this name.
+pub(crate) async fn unit(name: &str) -> Result<Properties, String> {
+    read(&Request::Unit(name.to_owned())).await
+}
+
 /// Asks the runner for a package manager or an inhibitor that a reboot would interrupt.
 pub(crate) async fn activity() -> Option<Activity> {
     match timeout(READ_WAIT, ask(&Request::Activity)).await {

@@ -241,6 +241,8 @@ pub enum Request {
     Output(String, Vec<String>),
     /// Returns the [`services::Properties`] of the service with this label.
     Show(String),
+    /// Like `Show`, for the unit with this name. D-Bus gives every user the same properties.
+    Unit(String),
     /// Deletes the data of this bundle's failed version, if the agent's disk has this many bytes free only then.
     Reclaim(String, u64),
     /// Restores the originals of this bundle's system files for a while: of those with these secrets, or of all.

@@ -143,6 +143,7 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, Refusal> {
         Request::Excerpt(check) => return Ok(reply(&logs::excerpt(&settings, &check)?)),
         Request::Log(query) => log_stream::serve(&settings, &query, stream).await?,
         Request::Show(label) => return Ok(reply(&services::Properties::of(&services::unit(&label))?)),
+        Request::Unit(name) => return Ok(reply(&services::Properties::of(&name)?)),
         Request::Activity => return Ok(reply(&activity::find())),
         Request::Serial => return Ok(reply(&fs::read_to_string(SERIAL_FILE).unwrap_or_default())),
         Request::Os(step) => return Ok(Outcome::Succeeded(os::perform(&step)?)),

@@ -18,6 +18,8 @@ pub const FILE_GET: &str = "file.get";
 pub const UPGRADE: &str = "agent.upgrade";
 /// The capabilities that change a machine's bundles. Their results say whether anything changed.
 pub const BUNDLE_CAPABILITIES: [&str; 4] = [INSTALL, ROLLBACK, UNINSTALL, UPGRADE];
+/// The standard capability that shows the state of a systemd unit.
+pub const SERVICE_STATUS: &str = "service.status";
 /// The standard capability that stops a systemd unit.
 pub const SERVICE_STOP: &str = "service.stop";
 /// The standard capabilities that change the state of a systemd unit.
@@ -42,7 +44,7 @@ pub const QUERIES: [&str; 9] = [
     "system.identity",
     FILE_GET,
     LOGS_READ,
-    "service.status",
+    SERVICE_STATUS,
     PACKAGES_LIST,
     "packages.version",
     "packages.updates",
@@ -51,7 +53,7 @@ pub const QUERIES: [&str; 9] = [
 pub const UNORDERED: [&str; 5] = [
     FILE_GET,
     LOGS_READ,
-    "service.status",
+    SERVICE_STATUS,
     "packages.version",
     PACKAGES_UPGRADE,
 ];

@@ -4,7 +4,7 @@
 slot=A running=1 # what the machine is expected to run
 version=1        # the highest version that an image has had
 
-other_slot() { if [ $slot = A ]; then echo B; else echo A; fi; }
+other_slot() { if [ "$slot" = A ]; then echo B; else echo A; fi; }
 new_bundle() { # new_bundle [FAULT] [SIGNER]: creates the bundle of the next `version`
     version=$((version + 1))
     make_bundle $version "$@"
@@ -157,6 +157,32 @@ falls_back() { # falls_back TRIAL_SECONDS CAUSE
     fails 1 "$2" palyra job wait "$job" --timeout 20m
     says os_fell_back palyra job describe "$job"
     check_fallback
+}
+
+disable_till() { chroot tree systemctl --quiet disable till.service; }
+part_unit() {
+    new_bundle disable_till
+    falls_back 90 'the unit till is stopped'
+    echo "unit: an image that does not start a listed unit fell back"
+
+    mark_console
+    says '' palyra node invoke box service.stop --set unit=till
+    upgrade $version >result
+    slot=$(other_slot) running=$version
+    check_result true
+    says '' palyra node invoke box service.start --set unit=till
+    check_system
+    echo "unit: it was kept after the unit had been stopped on purpose"
+
+    # No boot starts the unit in this image, so the next one need not run it either.
+    new_bundle disable_till
+    upgrade $version >result
+    slot=$(other_slot) running=$version
+    check_result true
+    echo "unit: a unit that was started by hand was not expected"
+
+    new_bundle
+    keep_upgrade
 }
 
 # The kernel panics when its first process exits.

@@ -6,6 +6,7 @@
 #   good        a good image is kept, also after another reboot; a bundle works in the new slot
 #   refused     the running version changes nothing; an older version and a foreign signature are refused
 #   offline     an image without a network falls back, and its rollout pauses
+#   unit        an image that does not start a listed unit falls back, unless that unit was stopped before
 #   panic       an image whose kernel panics falls back
 #   power       the power is cut during the installation, and a repeat succeeds
 #   guard       an image whose agent cannot start falls back
@@ -22,7 +23,7 @@ cd "$suite/../../.."
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT PALYRA_CONTEXT PALYRA_ENDPOINTS
 . tests/suites/os/images.sh
 
-all_parts=(good refused offline panic power guard)
+all_parts=(good refused offline unit panic power guard)
 parts=("$@")
 [ $# != 0 ] || parts=("${all_parts[@]}")
 for part in "${parts[@]}"; do

@@ -449,8 +449,10 @@ impl Executor {
     ) -> Outcome {
         if upgrades_os(capability) {
             // The agent of either slot must be able to start with the present files.
-            let checked = self.machine.reloads.check_next_start().await;
-            if let Err(outcome) = checked.and_then(|()| os_upgrade::record_baseline(&self.machine)) {
+            if let Err(outcome) = self.machine.reloads.check_next_start().await {
+                return outcome;
+            }
+            if let Err(outcome) = os_upgrade::record_baseline(self).await {
                 return outcome;
             }
         }

@@ -4,11 +4,13 @@
 //! Invariants: the job succeeds only once the new slot is marked as good; that needs a new connection to the cluster,
 //! and everything in the [`Baseline`] must work again.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use palyra_bundle::life::CheckEnd;
-use palyra_capability::{Outcome, Stop, reboot, stopped};
+use palyra_bundle::life::{CheckEnd, ServiceState};
+use palyra_capability::{Outcome, Stop, reboot, standard, stopped};
 use palyra_runner::os::{Phase, Status, Step};
+use palyra_types::names::SERVICE_STATUS;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
@@ -34,25 +36,49 @@ const REBOOT_WAIT: Duration = Duration::from_secs(10 * 60);
 
 type Stopping = watch::Receiver<Option<Stop>>;
 
-/// The checks and bundles that worked before the upgrade. A fault that the old system had does not block its repair.
+/// The checks, bundles and units that worked before the upgrade. A fault of the old system does not block its repair.
 #[derive(Default, Serialize, Deserialize)]
 struct Baseline {
     checks: Vec<String>,
     bundles: Vec<String>,
+    #[serde(default)]
+    units: Vec<String>,
 }
 
 /// Stores the baseline for the agent of the new system.
 ///
 /// Errors: the outcome of a job that must not begin.
-pub(super) fn record_baseline(machine: &Context) -> Result<(), Outcome> {
+pub(super) async fn record_baseline(executor: &Executor) -> Result<(), Outcome> {
+    let machine = &executor.machine;
+    let units = expected_units(executor)
+        .await
+        .map_err(|cause| Outcome::rejected("runner_unavailable", cause))?;
     let mut checks = machine.checks.passing();
     checks.retain(|name| !IGNORED_CHECKS.contains(&name.as_str()));
     let baseline = Baseline {
         checks,
         bundles: machine.bundles.reports.working(),
+        units,
     };
     let stored = DataDir::open(&machine.data).and_then(|data| data.write_json(BASELINE, &baseline, 0o600));
     stored.map_err(|error| Outcome::rejected("ledger_unwritable", error.message))
+}
+
+/// The owner's listed units that run now, and that a boot starts. No check notices a unit that an image merely lacks.
+async fn expected_units(executor: &Executor) -> Result<Vec<String>, String> {
+    let Some(status) = executor.slots.get(SERVICE_STATUS) else {
+        return Ok(Vec::new());
+    };
+    let spellings = standard::units(&status.capability).iter();
+    let listed: BTreeSet<&str> = spellings.map(|unit| unit.trim_end_matches(".service")).collect();
+    let mut expected = Vec::new();
+    for name in listed {
+        let properties = runner_client::unit(name).await?;
+        if properties.is_wanted() && matches!(properties.state(), ServiceState::Running { .. }) {
+            expected.push(name.to_owned());
+        }
+    }
+    Ok(expected)
 }
 
 /// Brings the job to its end. `program` is the outcome of the installation, if this boot has seen it.
@@ -219,6 +245,15 @@ async fn find_fault(machine: &Context, baseline: &Baseline) -> Option<String> {
             return Some(format!("the bundle {name} does not work: {cause}"));
         }
     }
+    for name in &baseline.units {
+        let state = match runner_client::unit(name).await {
+            Ok(properties) => properties.state(),
+            Err(cause) => ServiceState::Unknown(cause),
+        };
+        if let Some(fault) = fault_of_unit(&state) {
+            return Some(format!("the unit {name} {fault}"));
+        }
+    }
     for name in &baseline.checks {
         let result = machine.checks.result(name, true).await;
         // A warning passes, as it did for the baseline.
@@ -227,4 +262,42 @@ async fn find_fault(machine: &Context, baseline: &Baseline) -> Option<String> {
         }
     }
     None
+}
+
+/// Says why a unit does not count as working. One that keeps crashing can be running at each look, so its age counts.
+fn fault_of_unit(state: &ServiceState) -> Option<String> {
+    let fault = match state {
+        ServiceState::Running { for_ms, .. } if Duration::from_millis(*for_ms) >= STABLE_FOR => return None,
+        ServiceState::Running { .. } => format!("has run for less than {} s", STABLE_FOR.as_secs()),
+        ServiceState::Starting => "is still starting".to_owned(),
+        ServiceState::Exited(_) => "has failed".to_owned(),
+        ServiceState::Stopped => "is stopped".to_owned(),
+        ServiceState::Missing => "does not exist".to_owned(),
+        ServiceState::Unknown(cause) => format!("could not be checked: {cause}"),
+    };
+    Some(fault)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unit_works_only_after_it_has_run_without_a_break() {
+        let running = |for_ms| ServiceState::Running {
+            run: 1,
+            for_ms,
+            is_restarted: true,
+        };
+        assert_eq!(fault_of_unit(&running(10_000)), None);
+        let unknown = ServiceState::Unknown("no response".to_owned());
+        for state in [
+            running(9_999),
+            ServiceState::Stopped,
+            ServiceState::Missing,
+            unknown,
+        ] {
+            assert!(fault_of_unit(&state).is_some(), "{state:?}");
+        }
+    }
 }

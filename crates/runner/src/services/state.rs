@@ -4,7 +4,7 @@ use palyra_bundle::life::{Exit, ServiceState};
 use palyra_host::systemd::call;
 
 const PROPERTIES: &str = "LoadState,ActiveState,SubState,Job,Result,Restart,NRestarts,ExecMainCode,ExecMainStatus,\
-    ActiveEnterTimestampMonotonic,ExecMainStartTimestampMonotonic,MainPID,TriggeredBy";
+    ActiveEnterTimestampMonotonic,ExecMainStartTimestampMonotonic,MainPID,TriggeredBy,WantedBy,RequiredBy";
 
 /// Whether SELinux is enforcing.
 pub(crate) fn has_selinux() -> bool {
@@ -50,6 +50,12 @@ impl Properties {
         ["inactive", "failed"].contains(&self.get("ActiveState"))
             && self.number("Job") == 0
             && self.get("TriggeredBy").is_empty()
+    }
+
+    /// Whether another unit starts this one, as a target does at boot. `UnitFileState` cannot say that: it misses the
+    /// links that an image has in `/usr`.
+    pub fn is_wanted(&self) -> bool {
+        !self.get("WantedBy").is_empty() || !self.get("RequiredBy").is_empty()
     }
 
     fn get(&self, name: &str) -> &str {
