@@ -184,6 +184,9 @@ impl Agent {
                             continue;
                         }
                     } else if let Some(error) = self.is_final(&end) {
+                        if matches!(end, End::Superseded(_)) {
+                            self.reveal_clone().await;
+                        }
                         return Err(error);
                     }
                     if end == End::Unregistered {
@@ -228,6 +231,14 @@ impl Agent {
         session::final_error(end)
     }
 
+    /// Makes sure that the cluster can detect the other copy of this node, before this one exits. The copy may have
+    /// taken the session again before this agent's renewal was sent. A recovery uses the same counter, and no session.
+    async fn reveal_clone(&mut self) {
+        if let Some(Outcome::Later(error) | Outcome::Closed(error)) = self.request_recovery().await {
+            tracing::warn!(%error, "the cluster may not know that two machines have this node's identity");
+        }
+    }
+
     /// Handles a rejected credential, and returns whether to retry. The other replicas are tried first, since this
     /// one's clock may be wrong. If all reject it, or it has expired locally, the agent attempts recovery.
     async fn refused(&mut self) -> Result<bool> {
@@ -246,14 +257,8 @@ impl Agent {
     async fn recover(&mut self) -> Result<bool> {
         self.status
             .send_modify(|status| status.state = "recovering".to_owned());
-        let enrol = self.route.replicas().iter();
-        let enrol = enrol.map(|replica| replica.enrol_addr.clone());
-        let asked = self
-            .credentials
-            .recover(enrol.filter(|address| !address.is_empty()).collect());
-        let outcome = tokio::select! {
-            outcome = asked => outcome,
-            () = self.shutdown.changes() => return Ok(false),
+        let Some(outcome) = self.request_recovery().await else {
+            return Ok(false);
         };
         self.route.rest(matches!(outcome, Outcome::Closed(_)));
         let done = match outcome {
@@ -266,6 +271,19 @@ impl Agent {
         }
         self.tell_health();
         Ok(done)
+    }
+
+    /// Returns `None` if the agent is asked to stop first.
+    async fn request_recovery(&mut self) -> Option<Outcome> {
+        let enrol = self.route.replicas().iter();
+        let enrol = enrol.map(|replica| replica.enrol_addr.clone());
+        let asked = self
+            .credentials
+            .recover(enrol.filter(|address| !address.is_empty()).collect());
+        tokio::select! {
+            outcome = asked => Some(outcome),
+            () = self.shutdown.changes() => None,
+        }
     }
 
     fn tell_health(&self) {

@@ -262,7 +262,12 @@ async fn revoked_node_exits() {
 #[tokio::test]
 async fn agent_exits_when_another_agent_takes_over_its_session_twice() {
     let mut replica = Replica::start().await;
-    let node = Node::start(&[replica.known(1)], "");
+    let enrol = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let known = KnownReplica {
+        enrol_addr: enrol.local_addr().unwrap().to_string(),
+        ..replica.known(1)
+    };
+    let node = Node::start(&[known], "");
     // The agent survives the first takeover, because its own delayed Attach request may have caused it.
     let mut first = replica.session().await;
     first.attach(7, vec![]).await;
@@ -272,6 +277,8 @@ async fn agent_exits_when_another_agent_takes_over_its_session_twice() {
     second.goodbye("superseded").await;
     let error = node.end().await.unwrap_err();
     assert_eq!((error.exit_code(), error.code.as_str()), (11, "N0502"));
+    let recovery = timeout(SOON, enrol.accept()).await;
+    assert!(recovery.is_ok(), "the cluster had no chance to detect the clone");
 }
 
 #[tokio::test]

@@ -24,6 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::data_dir::KnownReplica;
 use crate::identity::credentials::{Credentials, Dialling};
+use crate::identity::recover::{self, Outcome};
 
 /// The timeout for an expected event. Only a failing test reaches it.
 pub(crate) const SOON: Duration = Duration::from_secs(60);
@@ -450,6 +451,17 @@ impl Credentials for Plain {
 
     fn renewed(&mut self, _: Result<()>) -> bool {
         false
+    }
+
+    /// Only connects to each address, so that a test can see the attempt.
+    fn recover(&mut self, enrol: Vec<String>) -> BoxFuture<'static, Outcome> {
+        async move {
+            for address in enrol {
+                let _ = tokio::net::TcpStream::connect(address).await;
+            }
+            Outcome::Never(recover::over("there is no credential to recover with"))
+        }
+        .boxed()
     }
 
     fn trust_generation(&self) -> u64 {
