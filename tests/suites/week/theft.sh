@@ -50,6 +50,11 @@ plant() { # plant BUNDLE
     says '1 of 1 succeeded' anna bundle install "$1@1" --yes --node till-4
 }
 miner_state() { on till-4 "systemctl show --value -p ActiveState palyra-app-$1.miner"; } # miner_state BUNDLE
+# Prints what a machine no longer offers. That includes the bundles which earlier parts have signed with other keys.
+unavailable_on() { # unavailable_on MACHINE
+    palyra node describe "$1" -o json |
+        python3 -c 'import json, sys; print(json.load(sys.stdin)["facts"].get("unavailable", ""))'
+}
 
 theft() {
     local stolen_at pid began start beats
@@ -93,9 +98,10 @@ theft() {
     # A service that was overlooked outlives its key. Its machine reports it, and the same row still removes it.
     says '^active$' miner_state acme-missed
     says 'till-4' runbook 'palyra node ls -l fact.unavailable'
+    says 'acme-missed' unavailable_on till-4
     says '4 of 4 succeeded' runbook_row 'an installed bundle' acme-missed
     says '^inactive$' miner_state acme-missed
-    lacks 'till-' runbook 'palyra node ls -l fact.unavailable'
+    lacks 'acme-missed' unavailable_on till-4
 
     # The stolen key signs nothing that a machine accepts, the new one does, and Anna's schedule and alerts go on.
     push_shop 4.1
