@@ -26,8 +26,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 
-use self::provider::cluster_client_provider;
-pub use self::provider::provider;
+pub use self::provider::{cluster_client_provider, provider};
 use crate::chain::{ChainError, Usage, verify_chain, verify_pinned};
 use crate::{KeyPair, PeerIdentity, Role, SpiffeId, TrustBundle, sha256};
 

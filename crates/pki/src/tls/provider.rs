@@ -14,7 +14,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 /// Returns the provider for the clients of a cluster, whose ClientHello must fit into QUIC's first packet.
 ///
 /// It has no post-quantum group and no P-384, because a server chooses those whenever a client lists them.
-pub(super) fn cluster_client_provider() -> Arc<CryptoProvider> {
+pub fn cluster_client_provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         kx_groups: vec![kx_group::X25519, kx_group::SECP256R1],
         ..aws_lc_rs::default_provider()
