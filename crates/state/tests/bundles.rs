@@ -196,6 +196,22 @@ fn bundles_among_the_facts_have_their_own_size_and_rate_limits() {
 }
 
 #[test]
+fn the_booted_image_shares_the_rate_limit_of_bundles_from_level_7() {
+    let mut world = cluster();
+    let (node, id) = (world.pair("n1"), world.id("n1"));
+    let too_often = palyra_state::Code::FactsTooFrequent.to_string();
+    for kernel in 0..limits::FACTS_BURST {
+        world.accept(node.clone(), report(id, &format!("kernel={kernel}")));
+    }
+    world.refuse(&too_often, node.clone(), report(id, "os_slot=A"));
+
+    world.raise_level(7);
+    world.accept(node.clone(), report(id, "os_slot=A"));
+    world.accept(node.clone(), report(id, "os_slot=A,os_image=2"));
+    world.refuse(&too_often, node, report(id, "os_slot=A,os_image=2,kernel=9"));
+}
+
+#[test]
 fn selector_matches_a_bundle_unless_a_label_has_its_name() {
     let mut world = cluster();
     let (node, id) = (world.pair("n1"), world.id("n1"));

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use palyra_types::facts::{
-    BUNDLE, CAUSE, CHECK, CHOICE_MAX, CHOICES, Health, INVENTORY, PORTS, STATE, check_of,
+    BUNDLE, CAUSE, CHECK, CHOICE_MAX, CHOICES, Health, INVENTORY, OS_IMAGE, OS_SLOT, PORTS, STATE, check_of,
 };
 
 use crate::ids::Id;
@@ -30,7 +30,8 @@ pub struct Facts {
     /// When the node may again change its facts `limits::FACTS_BURST` times in a row: the state of a token bucket.
     #[prost(uint64, tag = "3")]
     pub refilled_at: u64,
-    /// Likewise for reports that change the node's bundles, ports or packages, and `limits::BUNDLE_FACTS_BURST`.
+    /// Likewise for reports that change the node's bundles, ports, packages or system image, and
+    /// `limits::BUNDLE_FACTS_BURST`.
     #[prost(uint64, tag = "4")]
     pub bundles_refilled_at: u64,
     /// Likewise for reports that change its checks, and `limits::CHECK_FACTS_BURST`. 0: it has never reported one.
@@ -98,13 +99,15 @@ impl Facts {
         let changes_ports = self.values.get(PORTS) != new.get(PORTS) && cluster::has(r, Feature::Ports);
         let changes_states =
             states_in(&self.values).ne(states_in(new)) && cluster::has(r, Feature::Deployments);
-        let changes_inventory =
-            self.values.get(INVENTORY) != new.get(INVENTORY) && cluster::has(r, Feature::Inventory);
+        let changes_software = [INVENTORY, OS_IMAGE, OS_SLOT]
+            .iter()
+            .any(|name| self.values.get(*name) != new.get(*name))
+            && cluster::has(r, Feature::Inventory);
         let changes_choices = CHOICES
             .iter()
             .any(|name| self.values.get(*name) != new.get(*name))
             && cluster::has(r, Feature::OwnerChoices);
-        let is_deliberate = changes_ports || changes_states || changes_inventory || changes_choices;
+        let is_deliberate = changes_ports || changes_states || changes_software || changes_choices;
         if is_deliberate || self.bundles().ne(bundles_in(new)) {
             (
                 &mut self.bundles_refilled_at,
