@@ -53,7 +53,8 @@ pub(crate) struct Shared {
 struct Lease {
     holder: Holder,
     stage: Stage,
-    from: Instant,
+    /// When the cluster confirmed the acceptance. An offer alone runs nothing, and may arrive after its lease ended.
+    from: Option<Instant>,
     deadline: Instant,
     done_at: Instant,
     ttl: Duration,
@@ -196,7 +197,7 @@ impl Worker {
                 fence: offer.fence,
             },
             stage: Stage::Offered,
-            from: now,
+            from: None,
             deadline: now + Duration::from_millis(offer.remaining_ms).saturating_sub(MARGIN),
             done_at: now + hold,
             ttl,
@@ -246,7 +247,10 @@ impl Worker {
         }
         let stopped = lease.stopped.is_some();
         match (stage, answer.accepted) {
-            (Stage::Offered, true) => lease.next(Stage::Running),
+            (Stage::Offered, true) => {
+                lease.from = Some(Instant::now());
+                lease.next(Stage::Running);
+            }
             (Stage::Finishing, true) => {
                 shared.tally.finished(&lease_id, lease.stale);
                 lease.next(Stage::Cleaning);
@@ -394,13 +398,15 @@ impl Lease {
         if self.stopped.is_some() {
             return;
         }
-        let to = at.min(self.deadline).max(self.from);
+        let to = at.min(self.deadline);
         self.stopped = Some(to);
-        shared.resource.held(Held {
-            holder: self.holder.clone(),
-            from: self.from,
-            to,
-        });
+        if let Some(from) = self.from.filter(|from| *from < to) {
+            shared.resource.held(Held {
+                holder: self.holder.clone(),
+                from,
+                to,
+            });
+        }
     }
 }
 
