@@ -300,13 +300,18 @@ pub(crate) async fn finish_change(cluster: &Cluster) {
     let end = platform::now() + SETTLE;
     while cluster.changing.get() {
         if platform::now() > end {
-            let tell = |(life, leader): &(Life, Replica)| {
-                let known = Cluster::status(*life, leader).map(|status| (status.term, status.members));
-                format!("r{} with its term and members {known:?}", life.replica())
+            let describe = |id: u64| {
+                let running = cluster.replica(id);
+                let Some(status) = running.and_then(|(life, replica)| Cluster::status(life, &replica)) else {
+                    return format!("r{id} is down");
+                };
+                let (role, term, members) = (status.role, status.term, status.members);
+                format!("r{id} is {role:?} in term {term} with {members:?}")
             };
-            let leaders: Vec<String> = cluster.leaders().iter().map(tell).collect();
+            let replicas: Vec<String> = cluster.members().into_iter().map(describe).collect();
             return cluster.problem(format!(
-                "healed, but a change of the members does not end; leaders: {leaders:?}"
+                "healed, but a change of the members does not end: {}",
+                replicas.join("; ")
             ));
         }
         platform::sleep(Duration::from_millis(100)).await;
