@@ -184,7 +184,10 @@ async fn leave(cluster: &Rc<Cluster>, id: u64) {
             })
         };
         let leaders: Vec<_> = cluster.leaders().into_iter().filter(stays).collect();
-        if !leaders.is_empty() && leaders.iter().all(is_out) {
+        // A leader uses a membership before it is committed, and `remove-replica` returns only afterwards. Until then,
+        // the others need this replica's vote if they lose the leader.
+        let is_committed = !cluster.world.raft().has_committed_vote(id);
+        if is_committed && !leaders.is_empty() && leaders.iter().all(is_out) {
             break;
         }
         platform::sleep(AGAIN).await;

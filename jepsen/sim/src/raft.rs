@@ -126,6 +126,20 @@ impl Raft {
         later.map(|(place, sets)| (place.index, sets.clone())).collect()
     }
 
+    /// Whether the newest committed membership gives `replica` a vote.
+    pub(crate) fn has_committed_vote(&self, replica: u64) -> bool {
+        self.committed_voters(u64::MAX)
+            .is_some_and(|sets| sets.iter().any(|voters| voters.contains(&replica)))
+    }
+
+    /// Returns the voter sets of the newest committed membership up to `index`. Log id order matches commit order.
+    fn committed_voters(&self, index: u64) -> Option<&Vec<BTreeSet<u64>>> {
+        let is_committed = |at: &LogPosition| self.committed.get(&at.index) == Some(at);
+        let mut newest_first = self.voters.iter().rev();
+        let found = newest_first.find(|(at, _)| at.index <= index && is_committed(at));
+        found.map(|(_, voters)| voters)
+    }
+
     fn problem(&mut self, check: &str, replica: u64, what: &str) {
         self.problems.push(format!("{check}: r{replica} {what}"));
     }
@@ -213,11 +227,7 @@ impl Raft {
             .filter(|(_, disk)| disk.durable.has(place))
             .map(|(id, _)| *id)
             .collect();
-        // Find the latest committed membership up to this entry. Log id order matches commit order.
-        let is_committed = |at: &LogPosition| self.committed.get(&at.index) == Some(at);
-        let mut named = self.voters.iter().rev();
-        let since = named.find(|(at, _)| at.index <= place.index && is_committed(at));
-        let before = since.map(|(_, voters)| voters);
+        let before = self.committed_voters(place.index);
         // A leader uses the newest voters in its log, and openraft (`append_membership`) switches to them before any
         // disk has that entry. That is safe for a change of one voter, whose quorums overlap the earlier ones.
         let changed = |(id, change): (&u64, &Change)| {
@@ -376,6 +386,24 @@ mod tests {
         );
         raft.synced(2);
         assert_eq!(raft.take_problems(), Vec::<String>::new());
+    }
+
+    #[test]
+    fn replica_keeps_its_vote_until_a_membership_without_it_is_committed() {
+        let membership = |index, voters| Record::Entry {
+            place: place(1, index),
+            voters: Some(voters),
+            sum: index,
+        };
+        let mut raft = three();
+        let joint = membership(2, vec![[1, 2, 3].into(), [1, 2].into()]);
+        raft.wrote(1, vec![joint, Record::Applied(place(1, 2))]);
+        assert!(raft.has_committed_vote(3), "the joint configuration needs it");
+        raft.wrote(1, vec![membership(3, vec![[1, 2].into()])]);
+        assert!(raft.has_committed_vote(3), "only the leader has the change");
+        raft.wrote(1, vec![Record::Applied(place(1, 3))]);
+        assert!(!raft.has_committed_vote(3));
+        assert!(raft.has_committed_vote(2));
     }
 
     #[test]
