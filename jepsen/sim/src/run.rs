@@ -305,8 +305,10 @@ pub(crate) async fn finish_change(cluster: &Cluster) {
                 let Some(status) = running.and_then(|(life, replica)| Cluster::status(life, &replica)) else {
                     return format!("r{id} is down");
                 };
-                let (role, term, members) = (status.role, status.term, status.members);
-                format!("r{id} is {role:?} in term {term} with {members:?}")
+                format!(
+                    "r{id} is {:?} in term {} with {:?}",
+                    status.role, status.term, status.members
+                )
             };
             let replicas: Vec<String> = cluster.members().into_iter().map(describe).collect();
             return cluster.problem(format!(
