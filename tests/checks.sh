@@ -70,7 +70,7 @@ check full    budgets           budgets
 check full    slow-tests        unit_tests --ignored
 check full    slow-sim-checkers simulator_checkers --ignored
 check full    slow-e2e          cluster_tests e2e --ignored --skip console::
-check full    slow-harness      harness_tests --ignored
+check full    slow-harness      slow_harness_tests
 check full    doc-tests         doc_tests
 check full    discord           with palyra-discord suite discord
 check full    notify            with jepsen-sim suite notify
@@ -285,6 +285,13 @@ harness_tests() {
         install_packages --no-install-recommends podman crun || true
     build_tests --lib --bins --tests
     grep -E "/($harness)\$" "$scratch/programs" | run_programs "$@"
+}
+
+# The benchmark of blobs compares with nginx.
+slow_harness_tests() {
+    [ -x /usr/sbin/nginx ] || [ "${PALYRA_INSTALL_TOOLS:-}" != 1 ] ||
+        install_packages --no-install-recommends nginx || true
+    harness_tests --ignored
 }
 
 doc_tests() { workspace test "${without_harness[@]}" --doc; }
