@@ -399,7 +399,8 @@ scenarios() {
 # Cargo writes the replica with mutants to the path of the normal one, so it is moved away at once.
 chaos_mutant() {
     build --bin jepsen
-    ./cluster/package && mkdir -p "$PALYRA_BIN/planted" || return
+    # An earlier run has left a hard link to the same file, which mv would refuse to replace.
+    ./cluster/package && rm -rf "$PALYRA_BIN/planted" && mkdir "$PALYRA_BIN/planted" || return
     workspace build --bin palyrad --features palyra-server/planted || return
     mv -f "$PALYRA_BIN/palyrad" "$PALYRA_BIN/planted/" && suite chaos mutant
 }
