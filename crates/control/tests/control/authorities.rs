@@ -212,6 +212,30 @@ async fn root_ca_rotates_while_node_stays_connected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_is_ready_for_the_new_root_only_when_it_uses_a_ca_that_this_root_has_signed() {
+    let one = Cluster::found().await;
+    let node = one.node("edge-1").await;
+    begin(&one).await;
+    one.control
+        .advance_root(&one.operator(), request!(AdvanceRootRequest))
+        .await
+        .unwrap();
+    until(&one.replica, |view| {
+        ca::replica_step(view, 1) >= ca::ca(view).step
+    })
+    .await;
+    let signed_at_acknowledgement = one.replica.look(|view| {
+        let new_root = ca::ca(view).issuing;
+        ca::authorities(view)
+            .iter()
+            .all(|authority| authority.under(new_root).is_some())
+    });
+    assert!(signed_at_acknowledgement);
+    let chain = renewed(&one, &node).await;
+    assert_eq!(chain.len(), 3, "the authority under either root");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offline_nodes_block_only_the_last_step_of_a_root_ca_rotation() {
     let (one, two, three) = Cluster::of_three(quick()).await;
     let (early, late, never) = (

@@ -75,20 +75,21 @@ impl Control {
 
     /// Makes one pass. `offered` is the generation of the trust bundle that all sessions have been offered.
     async fn look_at_authorities(&self, offered: &mut u64) -> Result<(), Error> {
-        let (state, step) = {
+        let (state, step, awaits_signature) = {
             let view = self.replica().view();
             let me = cluster::replica(&view, self.replica_id());
             if !me.is_some_and(|record| record.is_member()) {
                 return Ok(());
             }
             self.install(&view)?;
-            (ca::ca(&view), ca::replica_step(&view, self.replica_id()))
+            let step = ca::replica_step(&view, self.replica_id());
+            (ca::ca(&view), step, self.awaits_signature(&view))
         };
         if std::mem::replace(offered, state.generation) != state.generation {
             self.offer_to_all(state.generation);
         }
         self.check_quorum_contact()?;
-        if step < state.step {
+        if step < state.step && !awaits_signature {
             let ready = ReplicaReady {
                 replica_id: self.replica_id(),
                 step: state.step,
@@ -108,6 +109,17 @@ impl Control {
             self.publish_root_lists().await?;
         }
         extended.and(renewed)
+    }
+
+    /// Whether the new root has yet to sign an intermediate CA of this replica. If the rotation finished before the
+    /// listeners have that certificate, a client that trusts only the new root would refuse this replica.
+    fn awaits_signature(&self, view: &View) -> bool {
+        let state = ca::ca(view);
+        let is_unsigned = |authority: &ca::Authority| authority.under(state.issuing).is_none();
+        state.phase() == Phase::Issue
+            && ca::authorities_of(view, self.replica_id())
+                .iter()
+                .any(is_unsigned)
     }
 
     pub(super) async fn as_this(&self, command: impl Into<palyra_state::Command>) -> Result<(), Error> {
