@@ -135,6 +135,8 @@ pub(crate) fn level_rises_when_the_last_pin_is_removed(release: &Release, stored
     operator.until(&["cluster", "status"], |status| {
         status["feature_level"] == FEATURE_LEVEL
     });
+    // A replica that restarts before it has applied the rise announces its pin until it has caught up.
+    await_same_state(&operator);
 
     stored.stop(3);
     stored.pin(Some(release.level));
