@@ -81,7 +81,8 @@ END
 
 boot() {
     # The processor has what RocksDB is compiled for, and no more: wide registers are slow to emulate.
-    local words=(-accel "tcg,thread=multi" -cpu Westmere -smp 2 -m 3072 -nodefaults -display none -no-reboot -nic none
+    # With a thread for each processor, QEMU 7.2 sometimes leaves the kernel spinning with interrupts disabled.
+    local words=(-accel "tcg,thread=single" -cpu Westmere -smp 2 -m 3072 -nodefaults -display none -no-reboot -nic none
         -serial "file:$work/console" -serial "file:$work/told" -kernel "$work/vmlinuz" -initrd "$work/initrd"
         -append "console=ttyS0 quiet panic=-1 cgroup_no_v1=all systemd.unit=trial.service")
     : >"$work/told"
