@@ -181,13 +181,13 @@ impl Stage {
         self.cluster.settled(BACK).await.map(drop)
     }
 
-    /// Waits until the cluster reports even sessions.
+    /// Waits until the sessions are even, as the nodes see them. The cluster's own figure leaves out a replica that it
+    /// has not heard from, so it can be 0 just after a restart.
     pub(super) async fn even_out(&mut self, report: &mut Report) -> Result<()> {
         say("waiting for the sessions to even out");
-        let client = self.cluster.client()?;
         let began = Instant::now();
         let attaches = self.fleet.board().attaches();
-        while client.status().await?.session_imbalance > 0 && began.elapsed() < BACK {
+        while !is_even(&self.sessions()) && began.elapsed() < BACK {
             sleep(Duration::from_millis(500)).await;
         }
         let nodes = self.fleet.device_ids.len();
@@ -224,10 +224,16 @@ impl Stage {
         self.cluster
     }
 
+    /// Returns the number of nodes at each replica.
+    fn sessions(&self) -> Vec<usize> {
+        let count = |id| self.fleet.board().at(id).len();
+        self.cluster.ids().into_iter().map(count).collect()
+    }
+
     #[expect(clippy::cast_precision_loss, reason = "fewer nodes than an f64 has digits")]
     fn shares(&self) -> Vec<f64> {
-        let share = |id| self.fleet.board().at(id).len() as f64 / self.fleet.device_ids.len() as f64;
-        self.cluster.ids().into_iter().map(share).collect()
+        let share = |count| count as f64 / self.fleet.device_ids.len() as f64;
+        self.sessions().into_iter().map(share).collect()
     }
 
     /// Returns the CPU time of all replicas, including those that have exited.
@@ -251,5 +257,25 @@ impl Stage {
             deferrals += metrics.get("nodes_deferred_total");
         }
         Ok([handshakes, deferrals])
+    }
+}
+
+/// Whether each replica's sessions are within a tenth of the mean, or within ten of it.
+fn is_even(sessions: &[usize]) -> bool {
+    let mean = sessions.iter().sum::<usize>() / sessions.len();
+    let tolerance = (mean / 10).max(10);
+    sessions.iter().all(|count| count.abs_diff(mean) <= tolerance)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sessions_are_even_only_if_every_replica_is_near_the_mean() {
+        assert!(is_even(&[1_100, 1_000, 900]));
+        assert!(is_even(&[15, 15, 0]));
+        assert!(!is_even(&[1_101, 1_000, 899]));
+        assert!(!is_even(&[1_250, 1_250, 0]));
     }
 }
