@@ -39,12 +39,12 @@ check ci      power-cut         real journal 40 --nemesis power,partition:leader
 check ci      rolling-upgrade   rolling_upgrade $previous_release
 
 # CI runs these parts of suites that take too long without optimisation. --full runs the whole suites instead.
+# CI has 90 minutes, and needs about 80 on a slow machine with two cores, so a new part has to replace another.
 check parts   console-basics    suite console form_input_survives markup_in_user_text_is_escaped
 check parts   api-story         suite api story
 check parts   pairs-basics      suite pairs limited_token cancelled_first_restore held_restore
-check parts   week-basics       suite week disks services patches true_checks inventory unit_logs last_night \
-    disruptions root_jobs root_bundles applications deployments migration conversion containers system_files logins \
-    tools scrapes access owner_file replacement saved_data contractor cuts restored theft
+check parts   week-basics       suite week disks services true_checks root_jobs root_bundles applications deployments \
+    migration conversion logins access owner_file replacement saved_data contractor cuts restored theft
 
 check full    real-registry     real registry 25 --nemesis power,partition:leader
 check full    upgrade-from-0.3  rolling_upgrade f36e38c
