@@ -194,7 +194,7 @@ async fn measure(args: &Args, programs: Programs, dir: &Path, keep: Keep) -> Res
         total_cpu,
         attaches,
         session_ends,
-        offline: marks.take()?,
+        offline: marks.take().await?,
     };
     drop(marks);
     drop(fleet);

@@ -99,7 +99,7 @@ impl Stage {
         outcome.connected = began
             .elapsed()
             .saturating_sub(outcome.absent / u32::try_from(self.fleet.device_ids.len())?);
-        outcome.offline = self.offline.take()?;
+        outcome.offline = self.offline.take().await?;
         outcome.shares = Vec::from_iter(self.shares().iter().map(|share| format!("{share:.2}"))).join(" ");
         say(&format!(
             "{} nodes were back after {:.1?}",
