@@ -39,7 +39,7 @@ check ci      power-cut         real journal 40 --nemesis power,partition:leader
 check ci      rolling-upgrade   rolling_upgrade $previous_release
 
 # CI runs these parts of suites that take too long without optimisation. --full runs the whole suites instead.
-# CI has 90 minutes, and needs about 80 on a slow machine with two cores, so a new part has to replace another.
+# CI has 90 minutes, which the slowest machines with two cores exceed, so a new part has to replace another.
 check parts   console-basics    suite console form_input_survives markup_in_user_text_is_escaped
 check parts   api-story         suite api story
 check parts   pairs-basics      suite pairs limited_token cancelled_first_restore held_restore
