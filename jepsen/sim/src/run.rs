@@ -9,10 +9,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use palyra_pki::KeyPair;
 use palyra_platform as platform;
-use palyra_replica::{QUORUM_WAIT, Replica};
-use palyra_state::cluster::{self as state, ReplicaStatus};
+use palyra_replica::{QUORUM_WAIT, Replica, offline};
 use palyra_state::journal::Row;
 use palyra_state::{Fingerprint, Id, MemRead};
+use palyra_storage::MemEngine;
 use serde_json::json;
 use tokio::task::{JoinHandle, spawn_local};
 
@@ -228,23 +228,33 @@ async fn live(cluster: &Rc<Cluster>, devices: Devices) {
 async fn startup_delay(cluster: Rc<Cluster>) -> u64 {
     // By then, every replica that can start has done so.
     platform::sleep(Duration::from_secs(1)).await;
-    let knows_no_quorum = |(life, replica): (Life, Replica)| {
-        // Raft reports no members until it runs.
-        let is_waiting =
-            Cluster::status(life, &replica).is_some_and(|status| status.members.voters.is_empty());
-        let mut voters = platform::scope_sync(life.tag(), || replica.look(state::replicas));
-        voters.retain(|record| record.status() == ReplicaStatus::Voter);
-        let running = voters
-            .iter()
-            .filter(|record| cluster.replica(record.id).is_some());
-        is_waiting && !voters.is_empty() && running.count() * 2 <= voters.len()
-    };
-    let mut running = cluster.members().into_iter().filter_map(|id| cluster.replica(id));
-    if !cluster.leaders().is_empty() || !running.any(knows_no_quorum) {
+    let mut members = cluster.members().into_iter();
+    if !cluster.leaders().is_empty() || !members.any(|id| waits_for_lost_quorum(&cluster, id)) {
         return 0;
     }
     cluster.world.reach("start-waited-for-lost-quorum");
     u64::try_from(QUORUM_WAIT.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// Whether replica `id` has not started Raft yet, and knows a set of voters of which no majority runs.
+fn waits_for_lost_quorum(cluster: &Cluster, id: u64) -> bool {
+    let status = cluster
+        .replica(id)
+        .and_then(|(life, replica)| Cluster::status(life, &replica));
+    // Raft reports no members until it runs.
+    let is_waiting = status.is_some_and(|status| status.members.voters.is_empty());
+    let has_no_quorum = |voters: &BTreeSet<u64>| {
+        let running = voters.iter().filter(|voter| cluster.replica(**voter).is_some());
+        running.count() * 2 <= voters.len()
+    };
+    is_waiting && stored_voters(cluster, id).is_some_and(|sets| sets.iter().any(has_no_quorum))
+}
+
+/// Returns the sets of voters that Raft has stored on a replica's disk. The state's records of the replicas are no
+/// substitute: they show a replica as removed before it has lost its vote.
+fn stored_voters(cluster: &Cluster, id: u64) -> Option<Vec<BTreeSet<u64>>> {
+    let engine = MemEngine::open(&cluster.disk(id)?.copy()).ok()?;
+    offline::reach(&engine).ok().map(|reach| reach.voters)
 }
 
 fn watching(cluster: &Rc<Cluster>, registers: &[Id]) -> Vec<JoinHandle<Watcher>> {
